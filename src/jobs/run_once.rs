@@ -181,7 +181,7 @@ impl Locker {
         key: &LockKey,
         skip_for: Duration,
         work: W,
-    ) -> Work<Run<F>>
+    ) -> Work<OnceWork<F>>
     where
         W: FnOnce(HeldLock) -> F,
         F: Future<Output = Result<(), E>>,
@@ -190,7 +190,7 @@ impl Locker {
         let scope = self.scope(kind(skip_for), [held.hold()]).begin();
         let counted = CountedRun::new(self.metrics());
         let work = boxed_work(|| work(HeldLock::keeping(held.hold())));
-        Work::new(scope, Run { work, counted, locker: self.clone(), held, key, skip_for })
+        Work::new(scope, OnceWork { work, counted, locker: self.clone(), held, key, skip_for })
     }
 
     /// Acquires `key`, however long that takes. Returns `None` if the work has succeeded.
@@ -279,7 +279,7 @@ impl Locker {
 }
 
 /// The application's work, which returns a [`Success`] instead of `()`.
-struct Run<F> {
+struct OnceWork<F> {
     work: Pin<Box<F>>,
     counted: CountedRun,
     locker: Locker,
@@ -288,7 +288,7 @@ struct Run<F> {
     skip_for: Duration,
 }
 
-impl<F: Future<Output = Result<(), E>>, E> Future for Run<F> {
+impl<F: Future<Output = Result<(), E>>, E> Future for OnceWork<F> {
     type Output = Result<Success, E>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {

@@ -236,7 +236,7 @@ impl Locker {
         let mut is_counted = false;
         let mut has_waited = false;
         let long_wait = self.long_wait();
-        let (lock, _permit) = loop {
+        let (lock, _turn) = loop {
             // Only a fill that is known to run extends the wait, so a store that fails ends it as usual.
             let (end, known_until) = (began + longest_wait, caller.next_look().unwrap_or(began).max(began));
             let give_up = end.min(known_until + max_wait);
@@ -263,10 +263,10 @@ impl Locker {
             match self.wait_until(give_up, caller.wait(self, has_waited)).await? {
                 Some(Woken::Filled(announced)) => filled = announced,
                 Some(woken) => {
-                    // Normally only one caller per process tries the lock: the one with the permit.
-                    // A store outage wakes the others too. They try without a permit, so that each
+                    // Normally only one caller per process tries the lock: the one that has the turn.
+                    // A store outage wakes the others too. They try out of turn, so that each
                     // of them fails immediately with the store's error.
-                    let permit = if let Woken::Permit(permit) = woken { Some(permit) } else { None };
+                    let turn = if let Woken::Turn(turn) = woken { Some(turn) } else { None };
                     let options = self.skipping(give_up.since(self.now()));
                     match self.run_acquisition(key, options).await {
                         Err(AcquireError::Contended(holder) | AcquireError::LimitReached(holder)) => {
@@ -274,10 +274,10 @@ impl Locker {
                             is_counted = true;
                         }
                         Err(error) if error.is_busy() => is_counted = true,
-                        lock => break (lock?, permit),
+                        lock => break (lock?, turn),
                     }
                     caller.saw_fill(self.now());
-                    let until = permit.as_ref().map_or(give_up, |permit| permit.expires.min(give_up));
+                    let until = turn.as_ref().map_or(give_up, |turn| turn.expires.min(give_up));
                     match self.wait_until(until, self.until_vacant(key, POLL_INTERVAL)).await? {
                         Some(()) => caller.announce(Filled::Perhaps),
                         // Callers in this process take turns waiting for the lock's release, and

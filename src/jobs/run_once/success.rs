@@ -40,7 +40,7 @@ impl Success {
     /// Keeps the lock of `held` as finished for `skip_for`, however the call ends from now on.
     pub(super) fn new(locker: Locker, held: HeldLock, key: LockKey, skip_for: Duration) -> Self {
         held.hold_at_least(skip_for);
-        if !held.hold().is_kept() {
+        if !held.hold().has_cooldown() {
             let details = Details { skip_for: Some(skip_for), ..Details::of(held.key()) };
             held.hold().metrics().log().write(Event::JobCanRepeat, details);
         }
@@ -56,7 +56,7 @@ impl Success {
         if *skip_for >= held.hold().age() + notice && !held.hold().is_shared() {
             return;
         }
-        let mut fallback = KeepKey(Some(held));
+        let mut fallback = FallbackCooldown(Some(held));
         if let Ok(true) = write(locker, &key_of(locker, key), &held.hold().token().finished()).await {
             fallback.0 = None;
         }
@@ -66,7 +66,7 @@ impl Success {
     /// retries, and [`is_shown_by`] recognizes the token meanwhile.
     pub(super) async fn release(&self, lock: Reference) {
         let Self { locker, held, .. } = self;
-        if matches!(lock.release().await, Err(LockError::Store(_))) && held.hold().is_kept() {
+        if matches!(lock.release().await, Err(LockError::Store(_))) && held.hold().has_cooldown() {
             let now = locker.now();
             let mut unconfirmed = locker.jobs().unconfirmed_successes.lock();
             unconfirmed.retain(|(_, expires)| now < *expires);
@@ -77,9 +77,9 @@ impl Success {
 
 /// Keeps the job's own key if the write fails or is cancelled. The background task retries that
 /// until the store confirms it.
-struct KeepKey<'a>(Option<&'a HeldLock>);
+struct FallbackCooldown<'a>(Option<&'a HeldLock>);
 
-impl Drop for KeepKey<'_> {
+impl Drop for FallbackCooldown<'_> {
     fn drop(&mut self) {
         if let Some(held) = self.0 {
             held.hold_at_least(held.hold().age() + FALLBACK_NOTICE);

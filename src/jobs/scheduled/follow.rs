@@ -2,7 +2,7 @@
 //! until the deadline for starting a run has passed.
 //!
 //! Thousands of jobs can wait here. To save memory, the large futures that send store commands are
-//! boxed, and are created only once the job has a permit to send commands.
+//! boxed, and are created only once the job has a ticket to send commands.
 
 use std::ops::ControlFlow::{Break, Continue};
 use std::panic::AssertUnwindSafe;
@@ -25,7 +25,7 @@ use super::ticker::SLOW_STORE;
 use crate::clock::unix_millis;
 use crate::jobs::failure::describe_panic;
 use crate::jobs::schedule::Tick;
-use crate::jobs::shared::Permit;
+use crate::jobs::shared::Ticket;
 use crate::jobs::standby::Standby;
 use crate::lock::Locker;
 use crate::store::StoreError;
@@ -51,7 +51,7 @@ impl Job {
         }
         let retries = RetryPolicy::new(&tick, self.max_tries);
         let retry_after = retries.poll_interval_among(self.group.size());
-        self.last_turn_here.get_or_insert(just_before(&tick));
+        self.last_tried_here.get_or_insert(just_before(&tick));
         let priority = self.priority_for(&tick);
         let mut followed = Followed {
             tick,
@@ -66,8 +66,8 @@ impl Job {
             inherited_delay: self.ticker.delay_past(tick.due),
             waited_for_key: Duration::ZERO,
         };
-        // If `max_concurrent` permits are scarce, read the job's record first to check that its
-        // Redis Cluster node is reachable. Otherwise the job could occupy a permit, and block other
+        // If `max_concurrent` tickets are scarce, read the job's record first to check that its
+        // Redis Cluster node is reachable. Otherwise the job could occupy a ticket, and block other
         // jobs, while its commands time out.
         let mut status = if self.competes_to_run() { Status::Unread } else { Status::Open };
         if self.has_failed {
@@ -81,8 +81,8 @@ impl Job {
             }
             // Catch panics from the work's destructor or the metrics recorder, so that they do not
             // terminate the job's loop.
-            let step = AssertUnwindSafe(self.step(&mut followed, status, work)).catch_unwind().await;
-            let next = step.unwrap_or_else(|panic| {
+            let next = AssertUnwindSafe(self.advance(&mut followed, status, work)).catch_unwind().await;
+            let next = next.unwrap_or_else(|panic| {
                 let reason = describe_panic(&*panic);
                 self.metrics
                     .write(Event::RunFailed, Details { reason: Some(&reason), ..Details::of_tick(tick.due) });
@@ -113,7 +113,7 @@ impl Job {
 
     /// Advances the tick's state machine: either tries to run the job, or waits and re-reads the
     /// status. Returns the new status, or `None` if the job should stop tracking this tick.
-    async fn step<F: Future<Output = Result<(), String>>>(
+    async fn advance<F: Future<Output = Result<(), String>>>(
         &mut self,
         followed: &mut Followed,
         status: Status,
@@ -191,7 +191,7 @@ impl Job {
         let end = clock.now() + limit;
         while clock.now() + followed.retry_after < end {
             sleep(followed.retry_after).await;
-            let _permit = followed.timed(|| self.group.store_permit(polling_priority(&followed.tick))).await;
+            let _ticket = followed.timed(|| self.group.store_ticket(polling_priority(&followed.tick))).await;
             let mark = Box::pin(self.record.mark(unix_millis(followed.tick.due))).await;
             if !matches!(mark, Ok(MarkState::Held)) {
                 return;
@@ -202,11 +202,11 @@ impl Job {
 
     async fn wait_and_read(&mut self, followed: &Followed, status: Status) -> Status {
         let is_vacant = self.wait(followed, status).await;
-        let permit = match status {
+        let ticket = match status {
             Status::Unread => followed.timed(|| self.group.queue_for_store(followed.priority)).await,
-            _ => followed.timed(|| self.group.store_permit(followed.priority)).await,
+            _ => followed.timed(|| self.group.store_ticket(followed.priority)).await,
         };
-        match Box::pin(self.read_status(followed, permit)).await {
+        match Box::pin(self.read_status(followed, ticket)).await {
             // The job found its key locked, yet the store shows no scheduled run, so the holder was
             // probably a request. Join the lock's wait queue next. Without queueing, the job could
             // keep losing the race to new requests.
@@ -227,8 +227,8 @@ impl Job {
             // yet.
             Err(_) if status == Status::ThisTickRunning && self.time_left(&followed.tick).is_none() => status,
             // The read failed, so this job's cluster node may be down. Retry later instead of
-            // taking a `max_concurrent` permit that other jobs are waiting for.
-            Err(_) if self.turns(&followed.tick).has_waiters() || self.group.runs.has_waiters() => {
+            // taking a `max_concurrent` ticket that other jobs are waiting for.
+            Err(_) if self.window_tickets(&followed.tick).has_waiters() || self.group.runs.has_waiters() => {
                 followed.later()
             }
             // Try to acquire the key anyway. If the store is down, that attempt logs the error.
@@ -239,7 +239,7 @@ impl Job {
     pub(super) async fn read_status(
         &mut self,
         followed: &Followed,
-        _permit: Permit,
+        _ticket: Ticket,
     ) -> Result<Status, StoreError> {
         let due = followed.tick.due;
         let version = self.record.reconcile(Some(due)).await?;

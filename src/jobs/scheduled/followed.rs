@@ -6,7 +6,7 @@ use parking_lot::Mutex;
 
 use super::retry_policy::RetryPolicy;
 use crate::jobs::schedule::Tick;
-use crate::jobs::shared::{Permit, Priority};
+use crate::jobs::shared::{Priority, Ticket};
 use crate::jobs::standby::Standby;
 use crate::lock::{AcquireOptions, IfHeld, Locker, ProvisionalLocks};
 use crate::store::OwnerToken;
@@ -18,7 +18,7 @@ pub(super) struct Followed {
     pub(super) locker: Locker,
     pub(super) standby: Standby,
     pub(super) retries: RetryPolicy,
-    /// The job's priority when it queues for a permit to send store commands.
+    /// The job's priority when it queues for a ticket to send store commands.
     pub(super) priority: Priority,
     /// The pause after a store error, or between two polls of a held key.
     pub(super) retry_after: Duration,
@@ -29,7 +29,7 @@ pub(super) struct Followed {
     pub(super) polled_key: Option<Box<PolledKey>>,
     /// The total time that the job has spent in its key's wait queue.
     pub(super) waited_for_key: Duration,
-    /// The total time that the job has waited for permits to send store commands.
+    /// The total time that the job has waited for tickets to send store commands.
     pub(super) waited_for_store: Mutex<Duration>,
     /// How late a slow store made the job reach this tick, minus the time that its work has run
     /// since then. Without the subtraction, long runs would keep the job late and pass the delay
@@ -65,18 +65,18 @@ pub(super) enum Status {
 }
 
 impl Followed {
-    /// Adds the wait for a store permit to `waited_for_store`. `acquire` is a closure because a
+    /// Adds the wait for a store ticket to `waited_for_store`. `acquire` is a closure because a
     /// future in an argument would take up twice its size in each waiting job.
-    pub(super) async fn timed<F: Future<Output = Permit>>(&self, acquire: impl FnOnce() -> F) -> Permit {
+    pub(super) async fn timed<F: Future<Output = Ticket>>(&self, acquire: impl FnOnce() -> F) -> Ticket {
         let clock = self.locker.clock();
         let began = clock.now();
-        let permit = acquire().await;
+        let ticket = acquire().await;
         *self.waited_for_store.lock() += clock.now().since(began);
-        permit
+        ticket
     }
 
     /// Whether the store cost the job at least half of the tick's window, by a late start and by
-    /// waits for permits. The result only selects the reason that is logged for a missed tick.
+    /// waits for tickets. The result only selects the reason that is logged for a missed tick.
     pub(super) fn was_delayed_by_store(&self) -> bool {
         self.inherited_delay + *self.waited_for_store.lock() >= self.tick.window / 2
     }

@@ -24,7 +24,7 @@ use crate::telemetry::{Details, Event, JobMetrics};
 
 /// How long to wait before reporting two jobs with the same key as duplicates. When an application
 /// aborts a job and spawns a replacement, both exist briefly until the aborted task is dropped.
-const ABORT_GRACE: Duration = Duration::from_millis(50);
+const TIME_TO_ABORT: Duration = Duration::from_millis(50);
 
 pub(super) struct Job {
     pub(super) locker: Locker,
@@ -42,7 +42,7 @@ pub(super) struct Job {
     pub(super) has_failed: bool,
     /// The last tick that this instance tried. It starts just before the job's first tick, so that
     /// a new process does not begin with all the jobs that have been hanging for days.
-    pub(super) last_turn_here: Option<u64>,
+    pub(super) last_tried_here: Option<u64>,
     pub(super) max_tries: u32,
     pub(super) max_concurrent: Option<u32>,
     pub(super) group: Arc<JobGroup>,
@@ -60,7 +60,7 @@ impl Job {
         let group = JobGroup::join(&locker, locker.metrics().name());
         Self {
             has_failed: false,
-            last_turn_here: None,
+            last_tried_here: None,
             max_tries: schedule.max_tries,
             max_concurrent: schedule.max_concurrent,
             ticker: Ticker::new(schedule.clone(), locker.clock().clone(), metrics.clone()),
@@ -80,7 +80,7 @@ impl Job {
         let _registered = self.register().await;
         let signalled = self.signalled.clone();
         let mut is_first = true;
-        // The tick that was last retried after its window. Each gets one such turn, so that this loop
+        // The tick that was last retried after its window. Each gets one such retry, so that this loop
         // cannot spin if `follow` gives up early.
         let mut resumed = None;
         while let Some(next) = signalled.run_until_cancelled(self.ticker.next()).await {
@@ -137,7 +137,7 @@ impl Job {
         }
         let registered = Registered::new(&self.locker, &self.key);
         if registered.is_shared() {
-            sleep(ABORT_GRACE).await;
+            sleep(TIME_TO_ABORT).await;
             if registered.is_shared() {
                 self.metrics.write(Event::JobStartedTwice, Details::default());
             }
@@ -158,9 +158,9 @@ impl Job {
 async fn catch_up(record: &mut Reconciler, group: &JobGroup, awaited: Option<WallTime>) -> Option<Tick> {
     let mut pause = POLL_INTERVAL;
     while record.settled().is_none() {
-        let permit = group.store_permit(Priority::Routine).await;
+        let ticket = group.store_ticket(Priority::Routine).await;
         let read = AssertUnwindSafe(Box::pin(record.reconcile(awaited))).catch_unwind().await;
-        drop(permit);
+        drop(ticket);
         let has_failed = !matches!(read, Ok(Ok(_)));
         if record.settled().is_some() || has_failed && awaited.is_none() {
             break;

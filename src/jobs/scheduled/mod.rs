@@ -49,7 +49,7 @@
 //! |---|---|
 //! | `job`, `ticker` | the loop over the ticks, and the sleep between them |
 //! | `follow`, `followed` | the transitions above, and their state |
-//! | `admission` | the permits and the key that a try needs |
+//! | `admission` | the tickets and the key that a try needs |
 //! | `order` | the start order of jobs that are due at the same time |
 //! | `run` | runs one try |
 //! | `late_retry` | stops a retry that would delay the next tick |

@@ -25,7 +25,12 @@ pub(super) fn just_before(tick: &Tick) -> u64 {
 /// The priority of a job's polls and retries for `tick`. They must not rank behind later ticks. On
 /// a store that is too slow for all jobs, a late job would otherwise never send a command again.
 pub(super) fn polling_priority(tick: &Tick) -> Priority {
-    Priority::Due { last_tried: just_before(tick), has_failed: true, last_turn: u64::MAX, tiebreak: u64::MAX }
+    Priority::Due {
+        last_tried: just_before(tick),
+        has_failed: true,
+        last_served: u64::MAX,
+        tiebreak: u64::MAX,
+    }
 }
 
 /// Returns how long after its tick this job should wake up, given `jobs` jobs in total.

@@ -1,9 +1,9 @@
 //! Slows down an instance on which every run fails.
 //!
-//! A run that fails immediately, as with a wrong secret, frees its `max_concurrent` permit
+//! A run that fails immediately, as with a wrong secret, frees its `max_concurrent` ticket
 //! immediately. While the healthy instances are at their limit, the broken one would then use up
-//! the tries of all other jobs. So a failed run keeps its *turn* for a while, which holds back
-//! only jobs with a similar window. It keeps neither its lock nor its permit.
+//! the tries of all other jobs. So a failed run keeps its *window ticket* for a while, which holds back
+//! only jobs with a similar window. It keeps neither its lock nor its run ticket.
 
 use std::time::Duration;
 
@@ -22,7 +22,8 @@ const GROWTH: u32 = 4;
 const PART_OF_WINDOW: f64 = 0.25;
 
 impl Job {
-    /// Waits after the failure of try `number`, which started at `began`. The caller keeps its turn.
+    /// Waits after the failure of try `number`, which started at `began`. The caller keeps its window
+    /// ticket.
     pub(super) async fn pause_after_failure(
         &mut self,
         followed: &Followed,
@@ -36,9 +37,9 @@ impl Job {
             return;
         }
         let time_left = followed.tick.time_left(self.ticker.now());
-        // Later tries pause for longer, because few are left and first tries have had their turn.
+        // Later tries pause for longer, because few are left and first tries have run.
         let for_all_jobs = followed.tick.window.mul_f64(PART_OF_WINDOW).saturating_mul(number);
-        // A job that waits behind the pauses of all others must still get its turn in time.
+        // A job that waits behind the pauses of all others must still start in time.
         let for_all_jobs = for_all_jobs.min(time_left);
         let per_job = for_all_jobs.mul_f64(self.run_limit() as f64 / self.group.size() as f64);
         let longest = per_job.min(followed.retries.pause);

@@ -24,7 +24,7 @@ use crate::clock::{Clock, WallTime, unix_millis};
 use crate::error::{AcquireError, LostReason};
 use crate::jobs::failure::describe_panic;
 use crate::jobs::schedule::Tick;
-use crate::jobs::shared::{Permit, Priority};
+use crate::jobs::shared::{Priority, Ticket};
 use crate::lock::{HeldLock, ProvisionalLocks, Reference, Work, WorkKind};
 use crate::telemetry::{Details, Event, RunOutcome};
 
@@ -66,18 +66,18 @@ impl Job {
     pub(super) async fn try_tick<F: Future<Output = Result<(), String>>>(
         &mut self,
         followed: &mut Followed,
-        Admitted { key, run_permit, store_permit }: Admitted,
+        Admitted { key, run_tickets, store_ticket }: Admitted,
         work: &mut impl FnMut(Run) -> F,
     ) -> Status {
         let began = self.locker.now();
         let (held, locks) = (HeldLock::watching(key.hold()), followed.provisional());
         locks.put(KEY, key);
         let begin = async {
-            // A job that queued for its key has no permit yet. Many such jobs can get their keys
+            // A job that queued for its key has no ticket yet. Many such jobs can get their keys
             // together, and would overload the store.
-            let _permit = match store_permit {
-                Some(permit) => Some(permit),
-                None => self.permit_with_locks().await,
+            let _ticket = match store_ticket {
+                Some(ticket) => Some(ticket),
+                None => self.ticket_with_locks().await,
             };
             self.begin(followed, &held, &locks).await
         };
@@ -110,7 +110,7 @@ impl Job {
             followed.later()
         };
         // Count the failure before the next await. Runs that fail together must get different
-        // pauses, so that one permit returns soon and can show that the fault is over.
+        // pauses, so that one ticket returns soon and can show that the fault is over.
         let in_a_row = (may_run && self.has_failed).then(|| self.group.run_failed());
         let locks = followed.provisional();
         let unrecorded = (status == Status::Succeeded).then(|| Unrecorded {
@@ -121,9 +121,9 @@ impl Job {
         locks.put_after_work(MARK, mark);
         self.finish(&locks, unrecorded).await;
         if let Some(in_a_row) = in_a_row {
-            drop(run_permit.slot);
+            drop(run_tickets.run);
             self.pause_after_failure(followed, number, in_a_row, began).await;
-            drop(run_permit.turn);
+            drop(run_tickets.window);
         }
         status
     }
@@ -200,7 +200,7 @@ impl Job {
         work: &mut impl FnMut(Run) -> F,
     ) -> Status {
         let (tick, began) = (followed.tick, self.locker.now());
-        self.last_turn_here = Some(unix_millis(tick.due));
+        self.last_tried_here = Some(unix_millis(tick.due));
         // Record a failure up front, and overwrite it with the real outcome below. If the work's
         // destructor panics before then, the try still counts as failed.
         self.record.ended(tick.due, number, TryState::Failed);
@@ -242,7 +242,7 @@ impl Job {
             ..Details::of_tick(tick.due)
         };
         let Some(reason) = reason else {
-            keep_mark(mark, tick.time_left(self.ticker.now()));
+            extend_mark(mark, tick.time_left(self.ticker.now()));
             self.group.run_succeeded();
             self.record.succeeded(tick.due);
             let is_frequent = tick.period.is_some_and(|period| period < MIN_PERIOD_FOR_INFO_LOG);
@@ -274,11 +274,11 @@ impl Job {
         followed.later()
     }
 
-    /// Waits for a permit to send commands while the job holds a lock. The permits limit the load
+    /// Waits for a ticket to send commands while the job holds a lock. The tickets limit the load
     /// on the store when thousands of runs start or end together. The wait is cancelled when a
     /// drain ends or times out, so that an unresponsive store cannot delay process exit by minutes.
-    async fn permit_with_locks(&self) -> Option<Permit> {
-        self.locker.unless_drained(self.group.store_permit(Priority::Urgent)).await
+    async fn ticket_with_locks(&self) -> Option<Ticket> {
+        self.locker.unless_drained(self.group.store_ticket(Priority::Urgent)).await
     }
 
     /// Stores the run's result, then releases the per-tick lock (the mark), then the job's key. The
@@ -286,7 +286,7 @@ impl Job {
     /// could assume a crash.
     async fn finish(&mut self, locks: &ProvisionalLocks, mut unrecorded: Option<Unrecorded>) {
         let finish = async {
-            let _permit = self.permit_with_locks().await;
+            let _ticket = self.ticket_with_locks().await;
             self.record.flush().await;
             match unrecorded.take() {
                 Some(mut recorded) if !self.record.has_pending_write() => recorded.mark = None,
@@ -309,7 +309,7 @@ impl Job {
 ///
 /// This takes effect even if the job is then dropped or the store does not reply, because the
 /// background task takes over setting the TTL.
-fn keep_mark(mark: &HeldLock, time_left: Duration) {
+fn extend_mark(mark: &HeldLock, time_left: Duration) {
     mark.hold_at_least(mark.hold().age() + time_left + CLOCK_DIFFERENCE);
 }
 
@@ -323,7 +323,7 @@ struct Unrecorded {
 impl Drop for Unrecorded {
     fn drop(&mut self) {
         if let Some(mark) = self.mark.as_ref().filter(|mark| mark.is_held()) {
-            keep_mark(mark, self.time_left);
+            extend_mark(mark, self.time_left);
         }
     }
 }

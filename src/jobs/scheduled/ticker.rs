@@ -19,7 +19,7 @@ const SET_BY: Duration = Duration::from_secs(1);
 /// job waits for the clock to catch up, so that no run is repeated. After a larger jump, the job
 /// assumes that the old time was wrong, and follows its schedule from the new time.
 const LONGEST_CATCH_UP: Duration = Duration::from_hours(24);
-/// The reason that is logged when waiting for permits to send store commands costs a tick.
+/// The reason that is logged when waiting for tickets to send store commands costs a tick.
 pub(super) const SLOW_STORE: &str = "the job waited behind other jobs to send its commands: the store is too slow or \
                                      too far away for this many jobs";
 

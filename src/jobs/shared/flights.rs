@@ -20,11 +20,11 @@ const MAX_OF_KEY: usize = 10_000;
 /// is accepted even beyond this limit, so that a few hot keys cannot starve the others.
 const MAX_OF_ALL: usize = 50_000;
 /// How often a waiting caller checks whether the store is down, and whether it can take over an
-/// expired `FillPermit` from another caller.
+/// expired `FillTurn` from another caller.
 const READ_EVERY: Duration = Duration::from_millis(250);
-/// How long a `FillPermit` stays valid. Only the caller holding the permit may try to acquire the
+/// How long a `FillTurn` stays valid. Only the caller that has the turn may try to acquire the
 /// lock. The expiry lets the next caller take over if the holder's future stops being polled.
-const PERMIT_LIFETIME: Duration = Duration::from_secs(1);
+const TURN_LENGTH: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 pub(crate) struct Flights(Mutex<State>);
@@ -43,9 +43,9 @@ struct Joined {
 
 #[derive(Default)]
 struct Flight {
-    /// When the current permit to fill the cache expires, or `None` if no caller holds the permit.
-    permit: Mutex<Option<Moment>>,
-    permit_returned: Notify,
+    /// When the current turn to fill the cache expires, or `None` if no caller has the turn.
+    turn: Mutex<Option<Moment>>,
+    turn_ended: Notify,
     /// When a caller last knew that a fill was running.
     fill_seen_at: Mutex<Option<Moment>>,
     fills: watch::Sender<Filled>,
@@ -64,21 +64,21 @@ pub(crate) enum Filled {
     Perhaps,
 }
 
-/// Permission to try to acquire the lock for computing a missing cache value. Among the local
-/// callers waiting for the same value, only one holds the permit at a time. The permit passes to
+/// A caller's turn to try to acquire the lock for computing a missing cache value. Among the local
+/// callers waiting for the same value, only one has the turn at a time. The turn passes to
 /// the next caller when it is dropped or expires.
 ///
-/// The permit only reduces load: the distributed lock is what prevents duplicate computation. A
+/// The turn only reduces load: the distributed lock is what prevents duplicate computation. A
 /// mutex with a timeout would not work here, because if its owner stalled, all callers would time
 /// out together and hit the store simultaneously.
-pub(crate) struct FillPermit<'a> {
+pub(crate) struct FillTurn<'a> {
     flight: &'a Flight,
     pub(crate) expires: Moment,
 }
 
-/// Why a caller stopped waiting for the permit to fill the cache after a miss.
+/// Why a caller stopped waiting for the turn to fill the cache after a miss.
 pub(crate) enum Woken<'a> {
-    Permit(FillPermit<'a>),
+    Turn(FillTurn<'a>),
     Filled(Filled),
     Outage,
 }
@@ -107,7 +107,7 @@ impl Flights {
 }
 
 impl Caller<'_> {
-    /// Waits for the permit that allows this caller to try to acquire the lock. Callers are served
+    /// Waits for the turn that allows this caller to try to acquire the lock. Callers are served
     /// in arrival order. Returns early if the value may now be cached, or if the store is down.
     ///
     /// Set `has_waited` if the caller was woken before and still got a cache miss. The caller is
@@ -119,20 +119,20 @@ impl Caller<'_> {
             while fills.changed().await.is_ok() && has_waited && *fills.borrow() != Filled::Found {}
             *fills.borrow()
         };
-        let permit = async {
-            let mut returned = pin!(self.flight.permit_returned.notified());
+        let turn = async {
+            let mut returned = pin!(self.flight.turn_ended.notified());
             loop {
-                // Register for the notification before checking the permit, so that the wakeup is
-                // not lost if the permit is returned right after the check.
+                // Register for the notification before checking the turn, so that the wakeup is
+                // not lost if the turn ends right after the check.
                 returned.as_mut().enable();
-                if let Some(permit) = self.flight.take_permit(locker.now()) {
-                    return Woken::Permit(permit);
+                if let Some(turn) = self.flight.take_turn(locker.now()) {
+                    return Woken::Turn(turn);
                 }
                 if locker.is_store_down() {
                     return Woken::Outage;
                 }
                 tokio::select! {
-                    () = &mut returned => returned.set(self.flight.permit_returned.notified()),
+                    () = &mut returned => returned.set(self.flight.turn_ended.notified()),
                     () = sleep(READ_EVERY) => {}
                 }
             }
@@ -140,7 +140,7 @@ impl Caller<'_> {
         tokio::select! {
             biased;
             filled = announced => Woken::Filled(filled),
-            woken = permit => woken,
+            woken = turn => woken,
         }
     }
 
@@ -151,7 +151,7 @@ impl Caller<'_> {
 
     /// By when a caller will have looked at the lock again, if one has seen a fill.
     pub(crate) fn next_look(&self) -> Option<Moment> {
-        self.flight.fill_seen_at.lock().map(|at| at + PERMIT_LIFETIME)
+        self.flight.fill_seen_at.lock().map(|at| at + TURN_LENGTH)
     }
 
     /// Wakes the callers waiting for this value so that they re-read the cache. A caller that
@@ -162,20 +162,19 @@ impl Caller<'_> {
 }
 
 impl Flight {
-    fn take_permit(&self, now: Moment) -> Option<FillPermit<'_>> {
-        let mut permit = self.permit.lock();
-        permit
-            .is_none_or(|expires| now >= expires)
-            .then(|| FillPermit { flight: self, expires: *permit.insert(now + PERMIT_LIFETIME) })
+    fn take_turn(&self, now: Moment) -> Option<FillTurn<'_>> {
+        let mut turn = self.turn.lock();
+        turn.is_none_or(|expires| now >= expires)
+            .then(|| FillTurn { flight: self, expires: *turn.insert(now + TURN_LENGTH) })
     }
 }
 
-impl Drop for FillPermit<'_> {
+impl Drop for FillTurn<'_> {
     fn drop(&mut self) {
-        // Clear the entry only if it is still ours. If our permit expired, the entry may now belong
+        // Clear the entry only if it is still ours. If our turn expired, the entry may now belong
         // to another caller.
-        self.flight.permit.lock().take_if(|expires| *expires == self.expires);
-        self.flight.permit_returned.notify_one();
+        self.flight.turn.lock().take_if(|expires| *expires == self.expires);
+        self.flight.turn_ended.notify_one();
     }
 }
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 
-use super::limiter::{Expiry, Limiter, Permit, Priority};
+use super::limiter::{Expiry, Limiter, Priority, Ticket};
 use super::round_trip::RoundTrip;
 use crate::clock::Moment;
 use crate::lock::Locker;
@@ -26,8 +26,8 @@ const MAX_SENDING: usize = 32;
 const NEAR_ROUND_TRIP: Duration = Duration::from_millis(10);
 /// Caps the limit at 480 commands, in case the round trip is long because the store is slow.
 const MAX_ROUND_TRIP: Duration = Duration::from_millis(150);
-/// Extra permits reserved for [`Priority::Urgent`]. Without them, jobs stuck on a dead cluster node
-/// could hold every permit, and other jobs could not start or finish a run until those commands
+/// Extra tickets reserved for [`Priority::Urgent`]. Without them, jobs stuck on a dead cluster node
+/// could hold every ticket, and other jobs could not start or finish a run until those commands
 /// timed out.
 const RESERVED: usize = 8;
 /// How many jobs with the same name may subscribe to changes of a held lock. The same number may
@@ -38,10 +38,10 @@ const MAX_WAITING_IN_STORE: usize = 16;
 
 pub(crate) struct JobGroup {
     pub(crate) store: Arc<StoreLimit>,
-    /// Enforces `Schedule::max_concurrent`: each run holds one permit.
+    /// Enforces `Schedule::max_concurrent`: each run holds one ticket.
     pub(crate) runs: Arc<Limiter>,
-    /// See [`turns`](Self::turns). The key is the binary logarithm of the window in milliseconds.
-    turns: Mutex<BTreeMap<u32, Arc<Limiter>>>,
+    /// See [`Self::window_tickets`]. The key is the binary logarithm of the window in milliseconds.
+    window_tickets: Mutex<BTreeMap<u32, Arc<Limiter>>>,
     pub(crate) watching: Semaphore,
     pub(crate) queueing: Arc<Semaphore>,
     /// How many runs have failed in a row in this process. Only a success notifies the receivers.
@@ -57,7 +57,7 @@ pub(crate) struct StoreLimit {
 impl StoreLimit {
     /// Adjusts the limit after one successful command.
     ///
-    /// The limit grows only in steps, and shrinks again if commands begin to queue. A store can be
+    /// The limit grows only gradually, and shrinks again if commands begin to queue. A store can be
     /// both distant and slow, or seem distant because other instances load it. More commands would
     /// then only delay requests.
     pub(crate) fn answered(&self, sent: Moment, now: Moment) {
@@ -71,12 +71,12 @@ impl StoreLimit {
         let beyond_near = smallest.min(MAX_ROUND_TRIP).saturating_sub(NEAR_ROUND_TRIP);
         let most = (MAX_SENDING as f64 * beyond_near.div_duration_f64(NEAR_ROUND_TRIP)) as usize;
         let was_queued = took > smallest + smallest / 2;
-        let step = match (was_queued, has_waiters) {
+        let change = match (was_queued, has_waiters) {
             (true, _) => -2,
             (false, true) => 1,
             (false, false) => 0,
         };
-        self.limiter.change_extra(|extra| extra.saturating_add_signed(step).min(most));
+        self.limiter.change_extra(|extra| extra.saturating_add_signed(change).min(most));
     }
 }
 
@@ -92,7 +92,7 @@ impl JobGroup {
                     round_trip: Mutex::default(),
                 }),
                 runs: Limiter::new(locker, Expiry::Never),
-                turns: Mutex::default(),
+                window_tickets: Mutex::default(),
                 watching: Semaphore::new(MAX_WAITING_IN_STORE),
                 queueing: Arc::new(Semaphore::new(MAX_WAITING_IN_STORE)),
                 failures: watch::Sender::new(0),
@@ -108,12 +108,12 @@ impl JobGroup {
         Arc::strong_count(self)
     }
 
-    /// Returns the limiter in which jobs with about this `window` wait for their *turn* to take one
-    /// of the permits in `runs`. A failed try keeps its turn for a part of its window. If all jobs
-    /// shared their turns, that pause of a daily job would outlast the window of a frequent one.
-    pub(crate) fn turns(&self, locker: &Locker, window: Duration) -> Arc<Limiter> {
-        let mut turns = self.turns.lock();
-        let limiter = turns.entry(window.as_millis().max(1).ilog2());
+    /// Returns the limiter in which jobs with about this `window` get a *window ticket*, which they need
+    /// besides a ticket of `runs`. A failed try keeps its window ticket for a part of its window. If all jobs
+    /// shared those tickets, that pause of a daily job would outlast the window of a frequent one.
+    pub(crate) fn window_tickets(&self, locker: &Locker, window: Duration) -> Arc<Limiter> {
+        let mut window_tickets = self.window_tickets.lock();
+        let limiter = window_tickets.entry(window.as_millis().max(1).ilog2());
         Arc::clone(limiter.or_insert_with(|| Limiter::new(locker, Expiry::Never)))
     }
 
@@ -132,15 +132,15 @@ impl JobGroup {
         in_a_row
     }
 
-    /// Waits for a permit to send a few commands.
-    pub(crate) fn store_permit(&self, priority: Priority) -> impl Future<Output = Permit> {
+    /// Waits for a ticket to send a few commands.
+    pub(crate) fn store_ticket(&self, priority: Priority) -> impl Future<Output = Ticket> {
         let reserved = if priority == Priority::Urgent { RESERVED } else { 0 };
         self.store.limiter.acquire(MAX_SENDING + reserved, priority)
     }
 
-    /// Like [`store_permit`](Self::store_permit), but joins the queue even if a permit is free. See
+    /// Like [`store_ticket`](Self::store_ticket), but joins the queue even if a ticket is free. See
     /// [`Limiter::queue`].
-    pub(crate) fn queue_for_store(&self, priority: Priority) -> impl Future<Output = Permit> {
+    pub(crate) fn queue_for_store(&self, priority: Priority) -> impl Future<Output = Ticket> {
         self.store.limiter.queue(MAX_SENDING, priority)
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! Tokio's semaphore assigns a permit to a waiter before that waiter is polled, so jobs on a
 //! blocked runtime would end up holding every permit. This semaphore only wakes the waiter, which
-//! must then take the permit itself. If the waiter fails to do so, the background task wakes the
+//! must then take its *ticket* itself. If the waiter fails to do so, the background task wakes the
 //! next one.
 
 use std::cmp::Reverse;
@@ -17,39 +17,39 @@ use crate::clock::Moment;
 use crate::lock::Locker;
 
 /// The delay before the background task checks whether waiting jobs can use a free or expired
-/// permit.
+/// ticket.
 const SWEEP_AFTER: Duration = Duration::from_millis(20);
-/// With [`Expiry::WhenStuck`], a permit held for this long stops counting against the limit. With a
+/// With [`Expiry::WhenStuck`], a ticket held for this long stops counting against the limit. With a
 /// shorter expiry, an overloaded store's slow replies would let ever more jobs in and make the
 /// overload worse.
 const STUCK_AFTER: Duration = Duration::from_secs(1);
-/// The minimum age at which a permit can expire before `STUCK_AFTER`.
+/// The minimum age at which a ticket can expire before `STUCK_AFTER`.
 ///
-/// A permit expires early if its job is `OVERTAKEN_BY` (10) times slower than a job that started
-/// later. For example, if a newer permit is returned after 20 ms, older permits expire at an age of
+/// A ticket expires early if its job is `OVERTAKEN_BY` (10) times slower than a job that started
+/// later. For example, if a newer ticket is returned after 20 ms, older tickets expire at an age of
 /// 200 ms. The fast job shows that the store is not overloaded, so the slow jobs must be stuck on a
 /// dead cluster node or waiting for a failover.
 const OVERTAKEN_AFTER: Duration = Duration::from_millis(100);
 const OVERTAKEN_BY: u32 = 10;
 
-/// Determines which waiter gets the next permit. Waiters of equal priority are served in arrival
+/// Determines which waiter gets the next ticket. Waiters of equal priority are served in arrival
 /// order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Priority {
-    /// The job already holds locks or one of the `max_concurrent` slots, so delaying it would also
+    /// The job already holds locks or one of the `max_concurrent` tickets, so delaying it would also
     /// block other jobs.
     Urgent,
     /// The job is due to run. The job whose last attempt is oldest goes first. If the concurrency
     /// limit is too low for all jobs to run, this order keeps the same jobs from always missing
     /// out. Among equals, a job goes last if its last run failed on this instance: it may hang
     /// again, while the others may only have failed on a broken instance. Such an instance can
-    /// try every job at every tick, so `last_turn` counts only successes and this instance's tries.
-    Due { last_tried: u64, has_failed: bool, last_turn: u64, tiebreak: u64 },
+    /// try every job at every tick, so `last_served` counts only successes and this instance's tries.
+    Due { last_tried: u64, has_failed: bool, last_served: u64, tiebreak: u64 },
     /// The job is reading its stored state at startup, between ticks, or while it waits to run.
     Routine,
 }
 
-/// Whether a permit can stop counting against the limit before it is dropped.
+/// Whether a ticket can stop counting against the limit before it is dropped.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Expiry {
     Never,
@@ -62,7 +62,7 @@ pub(crate) struct Limiter {
     state: Mutex<State>,
 }
 
-/// A waiter's sort key in the queue. A waiter may take a permit while fewer than its own `limit`
+/// A waiter's sort key in the queue. A waiter may take a ticket while fewer than its own `limit`
 /// are in use. The highest limit sorts first, so if the first waiter has to wait, all waiters do.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Position {
@@ -73,14 +73,14 @@ struct Position {
 
 #[derive(Default)]
 struct State {
-    /// When each unexpired permit was acquired, by permit id. Later permits have higher ids.
-    permits: BTreeMap<u64, Moment>,
+    /// When each unexpired ticket was acquired, by ticket id. Later tickets have higher ids.
+    tickets: BTreeMap<u64, Moment>,
     /// Dropping a sender wakes its waiter.
     queue: BTreeMap<Position, oneshot::Sender<()>>,
-    /// How many permits are allowed on top of each waiter's limit.
+    /// How many tickets are allowed on top of each waiter's limit.
     extra: usize,
     last_id: u64,
-    /// The id of the most recently returned permit, and how long that permit was held.
+    /// The id of the most recently returned ticket, and how long that ticket was held.
     last_returned: Option<(u64, Duration)>,
     is_sweep_scheduled: bool,
 }
@@ -91,18 +91,18 @@ impl State {
         self.last_id
     }
 
-    /// How many more permits can be issued before the first waiter's `limit` is reached. Zero if
+    /// How many more tickets can be issued before the first waiter's `limit` is reached. Zero if
     /// there are no waiters.
     fn free_for_waiters(&self) -> usize {
         self.queue.first_key_value().map_or(0, |(first, _)| self.free(first.limit.0))
     }
 
     fn free(&self, limit: usize) -> usize {
-        limit.saturating_add(self.extra).saturating_sub(self.permits.len())
+        limit.saturating_add(self.extra).saturating_sub(self.tickets.len())
     }
 
-    fn expire_stuck_permits(&mut self, now: Moment) {
-        self.permits.retain(|id, taken_at| {
+    fn expire_stuck_tickets(&mut self, now: Moment) {
+        self.tickets.retain(|id, taken_at| {
             let lifetime = match self.last_returned {
                 Some((later, took)) if later > *id => {
                     (took * OVERTAKEN_BY).clamp(OVERTAKEN_AFTER, STUCK_AFTER)
@@ -129,38 +129,38 @@ impl Limiter {
         !self.state.lock().queue.is_empty()
     }
 
-    /// Returns a permit if fewer than `limit` are in use, bypassing any queued jobs.
-    pub(crate) fn try_acquire(self: &Arc<Self>, limit: usize) -> Option<Permit> {
+    /// Returns a ticket if fewer than `limit` are in use, bypassing any queued jobs.
+    pub(crate) fn try_acquire(self: &Arc<Self>, limit: usize) -> Option<Ticket> {
         let mut state = self.state.lock();
         if state.free(limit) == 0 {
             return None;
         }
         let id = state.next_id();
-        state.permits.insert(id, self.locker.now());
-        Some(Permit { limiter: Arc::clone(self), id })
+        state.tickets.insert(id, self.locker.now());
+        Some(Ticket { limiter: Arc::clone(self), id })
     }
 
-    /// Waits until fewer than `limit` permits are in use, and no waiter is ahead of the caller.
+    /// Waits until fewer than `limit` tickets are in use, and no waiter is ahead of the caller.
     /// Cancel safe.
-    pub(crate) async fn acquire(self: &Arc<Self>, limit: usize, priority: Priority) -> Permit {
+    pub(crate) async fn acquire(self: &Arc<Self>, limit: usize, priority: Priority) -> Ticket {
         let last = Position { limit: Reverse(limit), priority, id: u64::MAX };
         let is_first = self.state.lock().queue.first_key_value().is_none_or(|(first, _)| last < *first);
-        if is_first && let Some(permit) = self.try_acquire(limit) {
-            return permit;
+        if is_first && let Some(ticket) = self.try_acquire(limit) {
+            return ticket;
         }
         self.queue(limit, priority).await
     }
 
     /// Like [`acquire`](Self::acquire), but waits in the queue for up to [`SWEEP_AFTER`] even if a
-    /// permit is free. This lets jobs that are due at the same time start in priority order,
+    /// ticket is free. This lets jobs that are due at the same time start in priority order,
     /// regardless of whose timer fired first.
-    pub(crate) async fn queue(self: &Arc<Self>, limit: usize, priority: Priority) -> Permit {
+    pub(crate) async fn queue(self: &Arc<Self>, limit: usize, priority: Priority) -> Ticket {
         let position = Position { limit: Reverse(limit), priority, id: self.state.lock().next_id() };
         let _waiter = Waiter { limiter: self, position };
         loop {
             let _woken = self.enqueue(position).await;
-            if let Some(permit) = self.try_acquire(limit) {
-                return permit;
+            if let Some(ticket) = self.try_acquire(limit) {
+                return ticket;
             }
         }
     }
@@ -173,10 +173,10 @@ impl Limiter {
         woken
     }
 
-    /// Unlocks `state` and wakes up to `count` waiters, at most one per free permit.
+    /// Unlocks `state` and wakes up to `count` waiters, at most one per free ticket.
     ///
     /// Also schedules a background check for the remaining waiters if needed. The check wakes them
-    /// if a permit expires, or if a woken waiter never takes its permit.
+    /// if a ticket expires, or if a woken waiter never takes its ticket.
     fn wake_and_unlock(self: &Arc<Self>, mut state: MutexGuard<'_, State>, count: usize) {
         let count = count.min(state.free_for_waiters());
         let woken: Vec<_> = std::iter::from_fn(|| state.queue.pop_first()).take(count).collect();
@@ -195,7 +195,7 @@ impl Limiter {
         let mut state = self.state.lock();
         state.is_sweep_scheduled = false;
         if self.expiry == Expiry::WhenStuck {
-            state.expire_stuck_permits(now);
+            state.expire_stuck_tickets(now);
         }
         self.wake_and_unlock(state, usize::MAX);
     }
@@ -214,15 +214,15 @@ impl Drop for Waiter<'_> {
 }
 
 #[must_use]
-pub(crate) struct Permit {
+pub(crate) struct Ticket {
     limiter: Arc<Limiter>,
     id: u64,
 }
 
-impl Drop for Permit {
+impl Drop for Ticket {
     fn drop(&mut self) {
         let mut state = self.limiter.state.lock();
-        if let Some(taken_at) = state.permits.remove(&self.id) {
+        if let Some(taken_at) = state.tickets.remove(&self.id) {
             state.last_returned = Some((self.id, self.limiter.locker.now().since(taken_at)));
             self.limiter.wake_and_unlock(state, 1);
         }

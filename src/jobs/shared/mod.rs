@@ -21,7 +21,7 @@ use tokio::sync::watch;
 use self::flights::Flights;
 pub(crate) use self::flights::{Filled, Woken};
 pub(crate) use self::job_group::{JobGroup, StoreLimit};
-pub(crate) use self::limiter::{Limiter, Permit, Priority};
+pub(crate) use self::limiter::{Limiter, Priority, Ticket};
 use crate::clock::Moment;
 use crate::key::LockKey;
 use crate::lock::{Hold, Locker};

@@ -132,7 +132,7 @@ impl Locker {
             hold.metrics().log().of_key(Event::DrainWaitsForWork, hold.key());
         }
         let error = engine.availability.fails_fast(engine.clock.now());
-        for (lock, key) in engine.table.orphaned().into_iter().take(MAX_LOGGED) {
+        for (lock, key) in engine.table.leftovers().into_iter().take(MAX_LOGGED) {
             let details = Details { error: error.as_ref(), ..Details::of(&key) };
             self.metrics().renamed(lock).log().write(Event::DrainWaitsForRelease, details);
         }

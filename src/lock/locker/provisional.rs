@@ -15,7 +15,7 @@ use super::{Locker, Records};
 use crate::clock::Moment;
 use crate::key::LockKey;
 use crate::lock::engine::{
-    AcquireOptions, Engine, Interruption, MeteredStore, POLL_GRACE, STEP_EVERY, Scheduled, TimerSlot,
+    AcquireOptions, Engine, Interruption, MeteredStore, POLL_TOLERANCE, STEP_EVERY, Scheduled, TimerSlot,
     log_revocation,
 };
 use crate::lock::work::Reference;
@@ -52,7 +52,7 @@ impl ProvisionalLocks {
         let polled_at = locker.now();
         Self(Arc::new(Shared {
             engine: Arc::clone(&locker.context.engine),
-            poll_timeout: STEP_EVERY + POLL_GRACE + options.extra_grace,
+            poll_timeout: STEP_EVERY + POLL_TOLERANCE + options.extra_tolerance,
             slot: TimerSlot::default(),
             state: Mutex::new(State { locks, polled_at, is_scheduled: false, is_revoked: false, undo: None }),
         }))

@@ -17,7 +17,7 @@ const MAX_DURATION: Duration = Duration::from_hours(7 * 24);
 /// The shortest `command_timeout`, which is the resolution of tokio's timers.
 const MIN_COMMAND_TIMEOUT: Duration = Duration::from_millis(1);
 /// The upper bound for `max_waiters`. It keeps a single key from using up the waiter limit that all
-/// keys share (`MAX_WAITERS` in `table/step.rs`).
+/// keys share (`MAX_WAITERS` in `engine/table/step.rs`).
 const MAX_WAITERS_PER_KEY: usize = 1000;
 
 /// A builder for [`LockSettings`]. The values are validated by [`build`](Self::build).

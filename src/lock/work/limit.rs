@@ -27,7 +27,7 @@ impl Scope {
         let settings = &self.context.settings;
         for hold in acquired {
             if settings.is_max_hold_chosen() {
-                hold.begin_step(self.locks_of_callers().cloned().collect());
+                hold.begin_extension(self.locks_of_callers().cloned().collect());
             } else if let Some(length) = self.rules.limit {
                 hold.begin_limit(length, self.has_grace().then(|| settings.ttl().max(SHORTEST_GRACE)));
             }

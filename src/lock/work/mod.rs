@@ -211,7 +211,7 @@ impl<T> Work<T> {
         let scope = &self.scope;
         scope.is_detached.store(true, Ordering::Relaxed);
         if scope.rules.around == Around::OnlyCallers {
-            scope.holds.iter().for_each(|hold| hold.end_step());
+            scope.holds.iter().for_each(|hold| hold.end_extension());
         }
         let (grace, _counted) = (Grace::start(scope), Some(scope.context.detached.token()));
         self.loss = None;

@@ -61,7 +61,7 @@ async fn run_under<F: Future + Unpin>(locks: &[HeldLock], work: F) -> Result<F::
     let scope = Scope::new(first.context(), locks.iter().map(HeldLock::hold), WorkKind::Supervised);
     // Inside the lock's own work, this call is as harmless as that work.
     let effect = if scope.is_in_harmless_work_of(first) { Effect::Harmless } else { Effect::MayWrite };
-    let run = Run::begin(locks);
+    let run = CountedCall::begin(locks);
     let mut work = Work::declared(WorkKind::Supervised, Arc::new(scope), effect, work);
     let is_released = || locks.iter().any(|held| held.hold().is_released());
     let check = || if is_released() { Err(LostReason::Released) } else { Ok(()) };
@@ -83,9 +83,9 @@ async fn run_under<F: Future + Unpin>(locks: &[HeldLock], work: F) -> Result<F::
 }
 
 /// Counts one call of `run` for each of its locks, until the call ends or is dropped.
-struct Run<'a>(&'a [HeldLock]);
+struct CountedCall<'a>(&'a [HeldLock]);
 
-impl<'a> Run<'a> {
+impl<'a> CountedCall<'a> {
     fn begin(locks: &'a [HeldLock]) -> Self {
         locks.iter().for_each(|held| held.hold().begin_run());
         Self(locks)
@@ -97,7 +97,7 @@ impl<'a> Run<'a> {
     }
 }
 
-impl Drop for Run<'_> {
+impl Drop for CountedCall<'_> {
     fn drop(&mut self) {
         self.end();
     }

@@ -133,8 +133,8 @@ impl Backlog {
     }
 
     /// Whether thousands of cleanups are trying to release locks that are probably still in the
-    /// store. Under overload, cleanups for locks that were probably never acquired are abandoned
-    /// first. The others are abandoned only if this returns `true`.
+    /// store. Under overload, cleanups for locks that were probably never acquired give up
+    /// first. The others give up only if this returns `true`.
     pub(crate) fn has_many_stored_tokens(&self) -> bool {
         Arc::strong_count(&self.stored_tokens) > CONGESTED
     }

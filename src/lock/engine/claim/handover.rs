@@ -21,11 +21,11 @@ struct ResultGuard<'a> {
 impl Drop for ResultGuard<'_> {
     fn drop(&mut self) {
         let LockContext { engine, metrics, .. } = self.context;
-        let left = engine.table.handed_over(self.receiver, self.result, engine.clock.now());
+        let follow_up = engine.table.handed_over(self.receiver, self.result, engine.clock.now());
         // If the receiving request was dropped while the command was in flight, its token may now
         // hold the lock and must be removed.
-        if let Some(abandoned) = left.abandoned {
-            Cleanup::new(engine, metrics, abandoned, &self.receiver.options, None).start(End::MaybeStored);
+        if let Some(leftover) = follow_up.leftover {
+            Cleanup::new(engine, metrics, leftover, &self.receiver.options, None).start(End::MaybeStored);
         }
     }
 }

@@ -24,7 +24,8 @@ use crate::clock::Moment;
 use crate::key::LockKey;
 use crate::lock::engine::LockContext;
 use crate::lock::engine::table::{
-    AcquireOptions, AttemptEnd, ClaimId, Entered, HoldEnd, Left, Next, POLL_GRACE, ReleaseAnswer, TokenState,
+    AcquireOptions, AttemptEnd, ClaimId, Entered, FollowUp, HoldEnd, Next, POLL_TOLERANCE, ReleaseAnswer,
+    TokenState,
 };
 use crate::store::OwnerToken;
 
@@ -68,7 +69,7 @@ impl Claim {
             engine.table.enter(key, Arc::clone(&token_state), options, now);
         let claim = Self { context: Arc::clone(context), token_state, id, has_ended: AtomicBool::new(false) };
         if needs_scan {
-            revoke::schedule_scan(engine, &context.metrics, now + POLL_GRACE);
+            revoke::schedule_scan(engine, &context.metrics, now + POLL_TOLERANCE);
         }
         (claim, next)
     }
@@ -83,8 +84,8 @@ impl Claim {
         // would run while the table's mutex is held, which could deadlock.
         let _old = std::mem::replace(&mut self.token_state, Arc::clone(&token_state));
         self.id.set_key(key);
-        let (next, left) = engine.table.restart(&self.id, token_state, options);
-        self.clean_up(left, None, End::MaybeStored);
+        let (next, follow_up) = engine.table.restart(&self.id, token_state, options);
+        self.clean_up(follow_up, None, End::MaybeStored);
         next
     }
 
@@ -136,25 +137,25 @@ impl Claim {
     /// Removes the lock from the table once its work has ended, or starts a cleanup if the token
     /// may still be stored. Only the first call has an effect.
     ///
-    /// If `kept_until` is in the future, the lock must stay held until then, for example to mark a
+    /// If `cooldown_end` is in the future, the lock must stay held until then, for example to mark a
     /// job as finished. `answer` is the outcome of the release command, if one was sent.
     pub(crate) fn end(
         &self,
         end: End,
-        kept_until: Option<Moment>,
+        cooldown_end: Option<Moment>,
         answer: Option<ReleaseAnswer>,
         now: Moment,
     ) {
         if self.has_ended.swap(true, Ordering::AcqRel) {
             return;
         }
-        let kept_until = kept_until.filter(|until| now < *until && end != End::Removed);
+        let cooldown_end = cooldown_end.filter(|until| now < *until && end != End::Removed);
         if matches!(end, End::Removed | End::Expired) {
             self.token_state.not_stored();
         }
-        let hold = HoldEnd { kept_until, answer };
-        let left = self.context.engine.table.end_claim(&self.id, Some(hold), now);
-        self.clean_up(left, kept_until, end);
+        let hold = HoldEnd { cooldown_end, answer };
+        let follow_up = self.context.engine.table.end_claim(&self.id, Some(hold), now);
+        self.clean_up(follow_up, cooldown_end, end);
     }
 
     /// Removes the lock from the table without a cleanup, so that its token stays in the store
@@ -165,11 +166,11 @@ impl Claim {
     }
 
     /// Starts a background cleanup if the table found that the token may still be stored.
-    fn clean_up(&self, left: Left, kept_until: Option<Moment>, end: End) {
-        if let Some(abandoned) = left.abandoned {
+    fn clean_up(&self, follow_up: FollowUp, cooldown_end: Option<Moment>, end: End) {
+        if let Some(leftover) = follow_up.leftover {
             let options = self.context.options(std::time::Duration::ZERO);
             let LockContext { engine, metrics, .. } = &*self.context;
-            Cleanup::new(engine, metrics, abandoned, &options, kept_until).start(end);
+            Cleanup::new(engine, metrics, leftover, &options, cooldown_end).start(end);
         }
     }
 }
@@ -184,7 +185,7 @@ impl Drop for Claim {
         // unanswered, because the store may still execute the command.
         self.token_state.end_attempt(AttemptEnd::Unanswered);
         let engine = &self.context.engine;
-        let left = engine.table.end_claim(&self.id, None, engine.clock.now());
-        self.clean_up(left, None, End::MaybeStored);
+        let follow_up = engine.table.end_claim(&self.id, None, engine.clock.now());
+        self.clean_up(follow_up, None, End::MaybeStored);
     }
 }

@@ -1,14 +1,14 @@
-//! Releases (*takes back*) the locks of an acquire call whose future is no longer being polled.
+//! Releases (*revokes*) the locks of an acquire call whose future is no longer being polled.
 //!
 //! An application can stop polling a future without dropping it, for example in a stream whose
 //! consumer pauses. A lock that such a call has acquired would then be held although no work runs
 //! under it.
 //!
-//! **If an unfinished acquire call misses an expected poll by [`POLL_GRACE`] (1 s), all its locks
+//! **If an unfinished acquire call misses an expected poll by [`POLL_TOLERANCE`] (1 s), all its locks
 //! are released.** A poll is expected every `STEP_EVERY` while the call is waiting, and within
 //! one `command_timeout` after it sends a command. With the defaults, a lock is thus released 1.5 s
 //! after the last poll, or 1 s after a handover. If polling resumes, the call keeps its position
-//! among the waiters, reacquires its locks with new tokens, and gets a longer grace period.
+//! among the waiters, reacquires its locks with new tokens, and may be polled later than before.
 //! `AcquireOptions::restart` allows three such restarts.
 //!
 //! The background task applies this rule to both kinds of locks that a call can have:
@@ -54,10 +54,10 @@ pub(super) fn schedule_scan(engine: &Arc<Engine>, metrics: &LockMetrics, at: Mom
         if let Some(next) = next {
             schedule_scan(&engine, &metrics, next);
         }
-        for (abandoned, options) in revoked {
-            let is_only_tried = abandoned.token_state.is_only_tried();
+        for (leftover, options) in revoked {
+            let is_only_tried = leftover.token_state.is_only_tried();
             let metrics = if is_only_tried { &metrics.of_tried_key() } else { &metrics };
-            let clean_up = Cleanup::new(&engine, metrics, abandoned, &options, None);
+            let clean_up = Cleanup::new(&engine, metrics, leftover, &options, None);
             log_revocation(clean_up.metrics(), clean_up.key());
             clean_up.start(End::MaybeStored);
         }

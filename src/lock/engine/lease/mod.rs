@@ -45,7 +45,7 @@ use crate::telemetry::{Event, HoldMetrics, LockMetrics, LogLine, ReleaseOutcome}
 
 /// The maximum duration for [`HeldLock::hold_at_least`](crate::HeldLock::hold_at_least), long
 /// enough for a yearly job.
-const MAX_KEPT: Duration = Duration::from_hours(400 * 24);
+const MAX_COOLDOWN: Duration = Duration::from_hours(400 * 24);
 
 /// What the user of a lease knows about it. The lease stores this value, and asks it two questions.
 pub(crate) trait Usage: Sized + Send + 'static {
@@ -85,7 +85,7 @@ pub(in crate::lock) struct State<U> {
     /// state and begin the release atomically.
     pub(in crate::lock) usage: U,
     /// The earliest time at which the lock may become free, if set by [`Lease::hold_at_least`].
-    kept_until: OptionalMoment,
+    cooldown_end: OptionalMoment,
     /// The store reported that the key is free, or contains another token.
     is_token_gone: bool,
     duty: Duty,
@@ -119,7 +119,7 @@ impl<U: Usage> Lease<U> {
         // first. If the metrics recorder panics here, dropping the claim cleans up the token.
         let metrics = claim.context.metrics.hold_started(claim.key(), granted);
         let duty = Duty::Renew(Renewing::new(&claim.context.settings, grant, delay));
-        let state = State { usage, kept_until: OptionalMoment::NONE, is_token_gone: false, duty };
+        let state = State { usage, cooldown_end: OptionalMoment::NONE, is_token_gone: false, duty };
         let max_hold_ends = end_of(claim.context.settings.max_hold(), granted).0.into();
         let lease = Arc::new(Self {
             claim,
@@ -251,9 +251,9 @@ impl<U: Usage> Lease<U> {
     }
 
     pub(in crate::lock) fn hold_at_least(&self, duration: Duration) {
-        let until = self.granted + duration.min(MAX_KEPT);
+        let until = self.granted + duration.min(MAX_COOLDOWN);
         let mut state = self.state.lock();
-        state.kept_until = OptionalMoment::of(state.kept_until.get().map_or(until, |kept| kept.max(until)));
+        state.cooldown_end = OptionalMoment::of(state.cooldown_end.get().map_or(until, |end| end.max(until)));
         drop(state);
         if self.is_released() {
             self.metrics().log().of_key(Event::ReleasedDuringWork, self.key());
@@ -262,9 +262,9 @@ impl<U: Usage> Lease<U> {
 
     /// Whether a `hold_at_least` period is still running. If so, releasing the lock leaves its key
     /// in the store.
-    pub(crate) fn is_kept(&self) -> bool {
-        let kept_until = self.state.lock().kept_until.get();
-        kept_until.is_some_and(|until| self.now() < until)
+    pub(crate) fn has_cooldown(&self) -> bool {
+        let cooldown_end = self.state.lock().cooldown_end.get();
+        cooldown_end.is_some_and(|until| self.now() < until)
     }
 
     /// Whether a shutdown must wait for this lock, because it is in use and the token may still be stored.

@@ -23,7 +23,7 @@ use crate::error::{LockError, LostReason};
 use crate::lock::engine::background::Observer;
 use crate::lock::engine::claim::{End, give_back, hand_over};
 use crate::lock::engine::outage::MeteredStore;
-use crate::lock::engine::table::{POLL_GRACE, ReleaseAnswer};
+use crate::lock::engine::table::{POLL_TOLERANCE, ReleaseAnswer};
 use crate::store::queue::PassOn;
 use crate::store::{Release, StoreError, StoreErrorKind};
 use crate::sync::MutexGuard;
@@ -90,7 +90,7 @@ impl<U: Usage> Lease<U> {
     /// background task.
     pub(in crate::lock) fn release_in_task(self: &Arc<Self>, now: Moment) {
         let engine = &self.context().engine;
-        engine.table.orphan(&self.claim.id, now);
+        engine.table.request_ended(&self.claim.id, now);
         let sender = ReleaseGuard(Arc::clone(self), PhantomData);
         engine.release_tasks.run(Box::pin(async move {
             let ReleaseGuard(lease, _) = &sender;
@@ -120,11 +120,11 @@ impl<U: Usage> Lease<U> {
         now: Moment,
     ) -> Result<(), LostReason> {
         let limit = match sender {
-            // Add `POLL_GRACE`, so that a task that is merely slow can finish first. A duplicate release
+            // Add `POLL_TOLERANCE`, so that a task that is merely slow can finish first. A duplicate release
             // can hide a lost lock, because a missing key then looks like the other release's success.
-            Sender::Caller => self.longest_release() + POLL_GRACE,
+            Sender::Caller => self.longest_release() + POLL_TOLERANCE,
             Sender::Task => FIRST_POLL,
-            Sender::Background => POLL_GRACE,
+            Sender::Background => POLL_TOLERANCE,
         };
         // Mark the lease as released and switch `duty` from renewing to releasing while the mutex
         // is held. Otherwise the background task could start to renew a lock that is being
@@ -135,10 +135,10 @@ impl<U: Usage> Lease<U> {
             return Err(reason);
         }
         // A timer must wake the background task in case the caller never finishes the release.
-        // Avoid setting a new timer if an existing one fires within `POLL_GRACE`. That is usual for
+        // Avoid setting a new timer if an existing one fires within `POLL_TOLERANCE`. That is usual for
         // a short-lived lock, whose timer for subscribing to key changes is still pending.
         let is_due_soon =
-            matches!(&state.duty, Duty::Renew(renewing) if renewing.is_watched_by(now + POLL_GRACE));
+            matches!(&state.duty, Duty::Renew(renewing) if renewing.is_watched_by(now + POLL_TOLERANCE));
         let may_be_extended = matches!(&state.duty, Duty::Renew(renewing) if renewing.is_in_flight);
         state.duty = Duty::Release(Releasing { take_over_at: Some(now + limit), was_sent: false });
         drop(state);
@@ -162,7 +162,7 @@ impl<U: Usage> Lease<U> {
             _ => return,
         }
         self.background().unschedule(&self.slot);
-        self.context().engine.table.orphan(&self.claim.id, self.now());
+        self.context().engine.table.request_ended(&self.claim.id, self.now());
         let lease = Arc::clone(self);
         let is_accepted = self.background().run(move |store| {
             let lease = Arc::clone(&lease);
@@ -192,13 +192,13 @@ impl<U: Usage> Lease<U> {
         sent: Moment,
     ) -> Result<Release, StoreError> {
         let in_background = background.is_some();
-        // Using `is_kept` below keeps `kept_until` out of this future, whose size has a limit.
-        let (was_sent, is_kept, kept_until) = {
+        // Using `has_cooldown` below keeps `cooldown_end` out of this future, whose size has a limit.
+        let (was_sent, has_cooldown, cooldown_end) = {
             let mut state = self.state.lock();
-            let kept_until = state.kept_until.get().filter(|until| sent < *until);
+            let cooldown_end = state.cooldown_end.get().filter(|until| sent < *until);
             match &mut state.duty {
                 Duty::Release(release) if release.is_taken_over() == in_background => {
-                    (std::mem::replace(&mut release.was_sent, true), kept_until.is_some(), kept_until)
+                    (std::mem::replace(&mut release.was_sent, true), cooldown_end.is_some(), cooldown_end)
                 }
                 // There is nothing to send: the release has either finished or been taken over by
                 // the background task.
@@ -214,18 +214,18 @@ impl<U: Usage> Lease<U> {
             // still unanswered. The race: the transfer is delayed, so a cleanup deletes the key.
             // The old acquire command arrives and stores our token again. The delayed transfer then
             // succeeds, and gives the lock to a waiter that may have already left.
-            let may_hand_over = !is_kept && !self.claim.may_arrive();
+            let may_hand_over = !has_cooldown && !self.claim.may_arrive();
             context.engine.table.release(&self.claim.id, may_hand_over, sent)
         };
         let next_stays_until = match &receiver {
             Some(receiver) => receiver.waits_until,
-            None => kept_until.unwrap_or(Moment::NEVER),
+            None => cooldown_end.unwrap_or(Moment::NEVER),
         };
         let mut owned = self.owned();
         owned.pass_on = store.has_queue().then_some(&pass_on);
         let result = match receiver {
             Some(receiver) => Box::pin(hand_over(context, store, owned, receiver, sent)).await,
-            None => give_back(store, owned, kept_until, sent).await,
+            None => give_back(store, owned, cooldown_end, sent).await,
         };
         // If both the holder's task and the background task send a release, the second release
         // finds the token gone. Do not report that as a lost lock.
@@ -233,7 +233,7 @@ impl<U: Usage> Lease<U> {
         let result = match result {
             // `hold_at_least` requires the key to still exist, so an earlier release would not have
             // deleted it. Report `Missing`, so that a cleanup can recreate the key if it expired.
-            Ok(Release::Missing) if is_kept => Ok(Release::Missing),
+            Ok(Release::Missing) if has_cooldown => Ok(Release::Missing),
             Ok(Release::Missing | Release::NotOwned) if may_be_second() => Ok(Release::Released),
             result => result,
         };
@@ -316,9 +316,9 @@ impl<U: Usage> Lease<U> {
         let mut state = self.state.lock();
         debug_assert!(!state.usage.is_in_use(), "a token is released only after its last use");
         state.duty = Duty::None;
-        let kept_until = state.kept_until.get();
+        let cooldown_end = state.cooldown_end.get();
         drop(state);
         self.background().unschedule(&self.slot);
-        self.claim.end(end, kept_until, answer, now);
+        self.claim.end(end, cooldown_end, answer, now);
     }
 }

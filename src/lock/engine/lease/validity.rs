@@ -94,8 +94,8 @@ impl<U: Usage> Lease<U> {
             // `hold_at_least` requires the key to exist until its period ends, so a background
             // cleanup recreates a key that expired early. Use `MaybeStored` in that case, to make a
             // graceful shutdown wait for the cleanup.
-            let is_kept = reason == LostReason::Expired && self.is_kept();
-            self.claim.lose(if is_kept { End::MaybeStored } else { end_after(reason) }, now);
+            let has_cooldown = reason == LostReason::Expired && self.has_cooldown();
+            self.claim.lose(if has_cooldown { End::MaybeStored } else { end_after(reason) }, now);
             self.changed.notify_waiters();
         }
         self.period.lost_reason().unwrap_or(reason)
@@ -106,8 +106,8 @@ impl<U: Usage> Lease<U> {
     pub(in crate::lock) fn end_lost(&self, reason: LostReason) {
         debug_assert_eq!(self.period.lost_reason(), Some(reason), "the first reason of a loss stays");
         self.stop_renewing();
-        let kept_until = self.state.lock().kept_until.get();
-        self.claim.end(end_after(reason), kept_until, None, self.now());
+        let cooldown_end = self.state.lock().cooldown_end.get();
+        self.claim.end(end_after(reason), cooldown_end, None, self.now());
     }
 
     /// Ends the lease without a command, so that its token stays in the store until its TTL ends. Returns
@@ -115,7 +115,7 @@ impl<U: Usage> Lease<U> {
     pub(in crate::lock) fn expire(&self, now: Moment) -> bool {
         // Only a release can store the period of `hold_at_least`. That release must not shorten the
         // key's life, so the period lasts at least until the expiry.
-        if self.is_kept() {
+        if self.has_cooldown() {
             let expiry = self.period.confirmed() + self.context().settings.ttl();
             self.hold_at_least(expiry.since(self.granted));
             return false;

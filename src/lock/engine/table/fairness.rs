@@ -35,12 +35,12 @@ const SLOTS: usize = 256;
 /// How many times in a row, and for how long, this process may hold a lock before it gives other
 /// processes a chance.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct TurnLimit {
-    pub(crate) turns: u32,
+pub(crate) struct StreakLimit {
+    pub(crate) holds: u32,
     pub(crate) time: Duration,
 }
 
-impl TurnLimit {
+impl StreakLimit {
     /// Returns how long the lock may stay in continuous use before the store must leave it free
     /// briefly, for clients that are not in its wait queue. Returns zero if that pause is needed
     /// now (`is_due`). See [`PassOn::pause_after`].
@@ -66,10 +66,10 @@ pub(super) struct Fairness {
     /// The start of this process's current period of continuous use: when it acquired the free lock
     /// or received it from another process.
     began: Option<Moment>,
-    /// When the current series of back-to-back acquisitions had its first release. `turns` counts
-    /// the releases in the series. This value is meaningless while `turns` is 0.
+    /// When the current series of back-to-back acquisitions had its first release. `holds` counts
+    /// the releases in the series. This value is meaningless while `holds` is 0.
     since: Moment,
-    turns: u32,
+    holds: u32,
     /// The shortest round trip to the store while this process has held the lock, in microseconds.
     /// Used to estimate how quickly another process can react. The minimum filters out temporary
     /// stalls.
@@ -92,7 +92,7 @@ impl Fairness {
     pub(super) fn acquired(&mut self, sent: Moment, answered: Moment) {
         if sent >= self.chance_until {
             self.began = None;
-            self.turns = 0;
+            self.holds = 0;
             self.round_trip = u32::MAX;
         }
         self.began.get_or_insert(sent);
@@ -104,15 +104,15 @@ impl Fairness {
     ///
     /// The pause starts now instead of when the store replies. While the release is in flight,
     /// another local request could otherwise send an acquire command and get the lock first.
-    pub(super) fn releasing(&mut self, now: Moment, limit: TurnLimit, uses_all_places: bool) -> bool {
-        if self.turns == 0 {
+    pub(super) fn releasing(&mut self, now: Moment, limit: StreakLimit, uses_all_places: bool) -> bool {
+        if self.holds == 0 {
             self.since = now;
         }
-        self.turns = self.turns.saturating_add(1);
+        self.holds = self.holds.saturating_add(1);
         self.chance_until = now + self.round_trip() + self.pause();
-        let pauses = uses_all_places && (self.turns > limit.turns || now.since(self.since) >= limit.time);
+        let pauses = uses_all_places && (self.holds > limit.holds || now.since(self.since) >= limit.time);
         if pauses {
-            self.turns = 0;
+            self.holds = 0;
             self.pause_until = self.chance_until;
         }
         pauses
@@ -182,7 +182,7 @@ impl Recent {
     /// Caches a key's usage history. On a slot collision, the existing entry is evicted only if it
     /// is stale (`chance_until` has passed) or the new key has been in use for longer. This stops
     /// one-off keys from evicting a busy key.
-    pub(super) fn keep(&mut self, hash: u64, fairness: Fairness, now: Moment) {
+    pub(super) fn remember(&mut self, hash: u64, fairness: Fairness, now: Moment) {
         let slot = &mut self.0[hash as usize % SLOTS];
         if slot.hash == hash
             || slot.fairness.chance_until <= now
@@ -197,7 +197,7 @@ impl Recent {
 mod tests {
     use super::*;
 
-    const LIMIT: TurnLimit = TurnLimit { turns: u32::MAX, time: Duration::from_millis(500) };
+    const LIMIT: StreakLimit = StreakLimit { holds: u32::MAX, time: Duration::from_millis(500) };
 
     fn answer(millis: u64) -> ReleaseAnswer {
         ReleaseAnswer { round_trip: Duration::from_millis(millis), was_passed_on: false }
@@ -209,7 +209,7 @@ mod tests {
 
     /// Counts how many times a client pauses within 3 s, if it holds the lock for 1 ms at a time
     /// with `gap` ms in between.
-    fn pauses(gap: u64, between_turns: impl Fn(&mut Recent, Moment)) -> usize {
+    fn pauses(gap: u64, between_holds: impl Fn(&mut Recent, Moment)) -> usize {
         let (mut recent, mut now, mut pauses) = (Recent::default(), at(1), 0);
         while now < at(3000) {
             let mut fairness = recent.get(7);
@@ -218,9 +218,9 @@ mod tests {
             now = now + Duration::from_millis(1);
             let is_due = fairness.releasing(now, LIMIT, true);
             fairness.released(now, answer(0), is_due);
-            recent.keep(7, fairness, now);
+            recent.remember(7, fairness, now);
             pauses += usize::from(is_due);
-            between_turns(&mut recent, now);
+            between_holds(&mut recent, now);
             now = now + Duration::from_millis(gap);
         }
         pauses
@@ -237,7 +237,7 @@ mod tests {
             let mut other = Fairness::default();
             other.acquired(now, now);
             other.releasing(now, LIMIT, true);
-            recent.keep(7 + SLOTS as u64, other, now);
+            recent.remember(7 + SLOTS as u64, other, now);
         };
         assert_eq!(pauses(1, lock_once), 5);
     }

@@ -63,7 +63,7 @@ impl KeyQueue {
         // Do not hand the lock to `next` if an older waiter has stalled (its future is not being
         // polled). The older waiter may only be stalled because its task was busy with the holder's
         // work. A normal release gives that waiter a chance to get the lock.
-        if self.is_behind_overdue(next, now) {
+        if self.is_behind_stalled(next, now) {
             return None;
         }
         let giver_token_state = Arc::clone(&self.claims[index].token_state);
@@ -76,10 +76,10 @@ impl KeyQueue {
         let longest = options.command_timeout * 2;
         claim.phase = Phase::Receiving;
         claim.token_state.begin_hand_over(giver_token_state, now + longest + options.ttl);
-        wait.overdue_at = now + longest;
+        wait.stalls_at = now + longest;
         let id = ClaimId { key: giver.key.clone(), number: claim.number };
         let token = claim.token_state.token.clone();
-        Some(Box::new(Recipient { id, token, options, waits_until: wait.overdue_at }))
+        Some(Box::new(Recipient { id, token, options, waits_until: wait.stalls_at }))
     }
 
     /// Delivers the result of a handover to the receiving request. If the handover failed, the

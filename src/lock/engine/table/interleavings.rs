@@ -20,7 +20,7 @@ struct Model {
     table: Table,
     /// The token that holds the lock in the store.
     store: Mutex<Option<OwnerToken>>,
-    turns: Mutex<usize>,
+    holds: Mutex<usize>,
 }
 
 fn chance(probability: f64) -> bool {
@@ -33,8 +33,8 @@ impl Model {
         self.clean_up(self.table.end_claim(id, None, NOW));
     }
 
-    fn clean_up(&self, left: Left) {
-        let Some(Abandoned { id, token_state, .. }) = left.abandoned else { return };
+    fn clean_up(&self, follow_up: FollowUp) {
+        let Some(Leftover { id, token_state, .. }) = follow_up.leftover else { return };
         thread::yield_now();
         self.store.lock().take_if(|holder| *holder == token_state.token);
         self.table.report(&id, Presence::Gone, NOW);
@@ -50,10 +50,11 @@ impl Model {
             give_up: if waits { NOW + hour } else { NOW },
             if_held: IfHeld::Wait,
             if_down: IfDown::Fail,
-            extra_grace: Duration::ZERO,
+            extra_tolerance: Duration::ZERO,
             ttl: hour,
             command_timeout: hour,
             max_waiters: 100,
+            is_scheduled_job: false,
         };
         let token_state = TokenState::new(token.clone(), TaskTracker::new().token());
         let Entered { id, mut next, .. } =
@@ -61,7 +62,7 @@ impl Model {
         loop {
             match next.step {
                 Step::Attempt => {
-                    token_state.begin_attempt().expect("no claim is overdue");
+                    token_state.begin_attempt().expect("no claim is stalled");
                     let holder = self.store.lock().get_or_insert(token.clone()).clone();
                     if holder == token {
                         token_state.end_attempt(AttemptEnd::Granted { until: NOW + hour });
@@ -81,18 +82,18 @@ impl Model {
                 // release must wake the next waiter.
                 Step::Wait { woken, .. } => block_on(woken.notified()),
                 Step::Refuse(_) | Step::RefuseFor(_) => return self.leave(&id),
-                Step::Revoked => panic!("no claim is overdue"),
+                Step::Revoked => panic!("no claim is stalled"),
             }
             next = self.table.step(&id, NOW);
         }
         assert!(self.table.hold(&id, Weak::<()>::new(), None, Grant { sent: NOW, answered: NOW }));
-        *self.turns.lock() += 1;
+        *self.holds.lock() += 1;
         self.release(&id, &token_state);
     }
 
     fn release(&self, id: &ClaimId, token_state: &TokenState) {
         if chance(0.5) {
-            self.table.orphan(id, NOW);
+            self.table.request_ended(id, NOW);
         }
         let (_, receiver) = self.table.release(id, true, NOW);
         let (is_executed, is_answered) = (chance(0.8), chance(0.7));
@@ -118,8 +119,8 @@ impl Model {
 }
 
 fn check(requests: usize) {
-    let table = Table::new(TurnLimit { turns: u32::MAX, time: Duration::MAX });
-    let model = Arc::new(Model { table, store: Mutex::new(None), turns: Mutex::new(0) });
+    let table = Table::new(StreakLimit { holds: u32::MAX, time: Duration::MAX });
+    let model = Arc::new(Model { table, store: Mutex::new(None), holds: Mutex::new(0) });
     let threads: Vec<_> = (0..requests)
         .map(|_| {
             let model = Arc::clone(&model);
@@ -136,7 +137,7 @@ fn check(requests: usize) {
         "no claim is left"
     );
     drop(state);
-    assert!(*model.turns.lock() >= 1);
+    assert!(*model.holds.lock() >= 1);
 }
 
 #[test]

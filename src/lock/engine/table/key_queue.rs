@@ -3,7 +3,7 @@
 
 use smallvec::SmallVec;
 
-use super::fairness::{Fairness, ReleaseAnswer, TurnLimit};
+use super::fairness::{Fairness, ReleaseAnswer, StreakLimit};
 use super::state::{ClaimState, Phase, Places, WaitState, held_in_this_process};
 use super::{AnyLease, Sequence, Update};
 use crate::clock::Moment;
@@ -85,11 +85,11 @@ impl KeyQueue {
             .or_else(|| self.claims[..index].iter().find(|other| other.may_get_one_of(wants, now)))
     }
 
-    /// Whether an earlier request for the same lock is overdue, that is, its future is no longer
+    /// Whether an earlier request for the same lock is stalled, that is, its future is no longer
     /// polled.
-    pub(super) fn is_behind_overdue(&self, index: usize, now: Moment) -> bool {
+    pub(super) fn is_behind_stalled(&self, index: usize, now: Moment) -> bool {
         let wants = self.claims[index].wants;
-        self.claims[..index].iter().any(|other| other.wants == wants && other.is_overdue(now))
+        self.claims[..index].iter().any(|other| other.wants == wants && other.is_stalled(now))
     }
 
     /// Wakes the next waiter so that it can try to acquire the lock, unless another request is
@@ -166,9 +166,9 @@ impl KeyQueue {
         }
     }
 
-    pub(super) fn orphan(&mut self, index: usize, update: &mut Update<'_>) {
+    pub(super) fn request_ended(&mut self, index: usize, update: &mut Update<'_>) {
         let claim = &mut self.claims[index];
-        claim.orphaned_at.get_or_insert_with(|| update.counts.next_sequence());
+        claim.ended_at.get_or_insert_with(|| update.counts.next_sequence());
         if claim.phase == Phase::Holding {
             claim.phase = Phase::Releasing { pauses: false };
         }
@@ -178,7 +178,7 @@ impl KeyQueue {
     /// pause before it acquires the key again, so that other processes get a chance. Returns `None`
     /// if the claim no longer has the lock, because the background task has already finished the
     /// release.
-    pub(super) fn release(&mut self, index: usize, limit: TurnLimit, now: Moment) -> Option<bool> {
+    pub(super) fn release(&mut self, index: usize, limit: StreakLimit, now: Moment) -> Option<bool> {
         if !self.claims[index].has_lock() {
             return None;
         }
@@ -230,7 +230,7 @@ impl KeyQueue {
             self.remember_leftover(index, update.now);
             self.claims.remove(index);
         } else {
-            self.orphan(index, update);
+            self.request_ended(index, update);
             let claim = &mut self.claims[index];
             claim.phase =
                 if presence == Presence::CleaningUp { Phase::CleaningUp } else { Phase::AwaitingExpiry };
@@ -266,7 +266,7 @@ impl KeyQueue {
         for other in self.claims.iter_mut().filter(|other| other.competes_for(freed)) {
             let Some(wait) = &mut other.wait else { continue };
             wait.is_refusal_outdated = true;
-            if wait.awaits_predecessor || other.phase == Phase::Attempting {
+            if wait.awaits_removal || other.phase == Phase::Attempting {
                 wait.wake(update);
             }
         }
@@ -283,7 +283,7 @@ impl KeyQueue {
                 "a claim with the lock has a holder and a place"
             );
             debug_assert!(
-                claim.phase != Phase::CleaningUp || claim.orphaned_at.is_some(),
+                claim.phase != Phase::CleaningUp || claim.ended_at.is_some(),
                 "a cleanup begins after its request has ended"
             );
             if let Some(wait) = &claim.wait {

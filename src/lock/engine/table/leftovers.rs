@@ -12,7 +12,7 @@ use crate::store::Holder;
 /// What has kept the store from granting a lock.
 pub(crate) enum Obstacle {
     /// The lock is really busy, and not because of a local request that the table tracks. Usually
-    /// another process holds it. The key may also be reserved for a waiting process, kept by
+    /// another process holds it. The key may also be reserved for a waiting process, held by
     /// `hold_at_least`, or left free briefly for clients that do not queue.
     Other,
     /// Another request of this process, which holds the lock or is about to.
@@ -56,10 +56,12 @@ impl Table {
 
 impl ClaimState {
     /// Whether only a cleanup still uses the token. A lost lock whose work is running has a holder,
-    /// and a lock that `hold_at_least` keeps is meant to refuse other requests.
+    /// and a cooldown is meant to refuse other requests.
     fn is_leftover(&self, now: Moment) -> bool {
-        let is_kept = self.kept_until.get().is_some_and(|until| now < until);
-        matches!(self.phase, Phase::CleaningUp | Phase::AwaitingExpiry) && self.holder.is_none() && !is_kept
+        let has_cooldown = self.cooldown_end.get().is_some_and(|until| now < until);
+        matches!(self.phase, Phase::CleaningUp | Phase::AwaitingExpiry)
+            && self.holder.is_none()
+            && !has_cooldown
     }
 }
 
@@ -74,16 +76,16 @@ impl KeyQueue {
             if other.is_removal_skipped && other.competes_for(claim.wants) {
                 releases.get_or_insert_default().has_skipped_removal = true;
             }
-            let was_awaited = other.is_predecessor_of(claim);
-            let is_overdue = was_awaited && other.orphaned_at.is_some_and(|at| at < token_since);
+            let was_awaited = other.must_be_removed_before(claim);
+            let is_stuck = was_awaited && other.ended_at.is_some_and(|at| at < token_since);
             // A more recent release counts only for an ordinary lock. A full semaphore nearly
             // always has a release in flight, and is busy nevertheless.
             let is_being_released = other.has_lock()
-                && (was_awaited || other.orphaned_at.is_some())
+                && (was_awaited || other.ended_at.is_some())
                 && other.places() == claim.wants;
-            if is_overdue || is_being_released {
+            if is_stuck || is_being_released {
                 let releases = releases.get_or_insert_default();
-                releases.is_removal_overdue |= is_overdue && other.token_state.traces().may_hold_lock();
+                releases.is_removal_stuck |= is_stuck && other.token_state.traces().may_hold_lock();
                 // Do not copy the tokens of leftovers, which `obstacle` finds in `claims` and in
                 // `removed_leftovers`. While the store hangs, each attempt leaves one, so the copies
                 // would need memory that grows with the square of the number of attempts.
@@ -103,7 +105,7 @@ impl KeyQueue {
         self.removed_leftovers.push((now, self.claims[index].token_state.token.clone()));
         // A request that is never polled again must not keep tokens here forever.
         let sent_at = |other: &ClaimState| {
-            other.wait.as_ref()?.sent_at.get().filter(|_| !other.token_state.is_abandoned())
+            other.wait.as_ref()?.sent_at.get().filter(|_| !other.token_state.is_leftover())
         };
         let oldest = self.claims.iter().filter_map(sent_at).min();
         self.removed_leftovers.retain(|(removed_at, _)| oldest.is_some_and(|oldest| oldest <= *removed_at));
@@ -116,7 +118,7 @@ impl KeyQueue {
         let ClaimState { wants, wait: Some(wait), .. } = &mut self.claims[index] else {
             return Obstacle::Other;
         };
-        let Releases { tokens, is_removal_overdue, has_skipped_removal } =
+        let Releases { tokens, is_removal_stuck, has_skipped_removal } =
             wait.releases.take().map(|boxed| *boxed).unwrap_or_default();
         // A token that the store still has after its cleanup, as after a failover, is no leftover.
         let sent_at = wait.sent_at.get().unwrap_or(update.now);
@@ -124,7 +126,7 @@ impl KeyQueue {
         let is_leftover =
             is_leftover || removed.any(|(at, token)| *at >= sent_at && holder.token() == Some(token));
         // The store names only one holder of a semaphore, so the leftover may have another place.
-        if is_removal_overdue && wants.has_limit() {
+        if is_removal_stuck && wants.has_limit() {
             return Obstacle::StuckLeftover;
         }
         let may_be_leftover = is_leftover || has_skipped_removal && wants.has_limit();
@@ -132,12 +134,12 @@ impl KeyQueue {
             // One local holder says nothing about the other places of a semaphore.
             return if is_local && !wants.has_limit() { Obstacle::LocalRequest } else { Obstacle::Other };
         }
-        // The request may wait for a removal beyond its `max_wait`, for one `grace_period`.
+        // The request may wait for a removal beyond its `max_wait`, for one `overtime`.
         let from = update.now.min(wait.options.give_up.max(wait.options.since));
-        if is_removal_overdue || update.now >= from + wait.options.grace_period() {
+        if is_removal_stuck || update.now >= from + wait.options.overtime() {
             return Obstacle::StuckLeftover;
         }
-        // Make the leftover a predecessor, as if this request had arrived just now (rule 3).
+        // Wait for the leftover, as if this request had arrived just now (rule 3).
         wait.token_since = update.counts.next_sequence();
         wait.awaits_removals_from = from;
         wait.sent_at = OptionalMoment::NONE;

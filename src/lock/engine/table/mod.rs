@@ -83,14 +83,14 @@ use tokio::sync::Notify;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use self::fairness::Recent;
-pub(crate) use self::fairness::{ReleaseAnswer, TurnLimit};
+pub(crate) use self::fairness::{ReleaseAnswer, StreakLimit};
 pub(crate) use self::handover::{Handover, Recipient};
 use self::key::{KnownHash, TableKey};
 use self::key_queue::KeyQueue;
 pub(crate) use self::key_queue::{Grant, Presence};
 pub(crate) use self::leftovers::Obstacle;
-pub(crate) use self::options::{AcquireOptions, IfDown, IfHeld, Interruption, POLL_GRACE, STEP_EVERY};
-pub(crate) use self::revoke::{Abandoned, HoldEnd, Left};
+pub(crate) use self::options::{AcquireOptions, IfDown, IfHeld, Interruption, POLL_TOLERANCE, STEP_EVERY};
+pub(crate) use self::revoke::{FollowUp, HoldEnd, Leftover};
 pub(crate) use self::snapshot::{KnownHolder, WaitingSnapshot};
 use self::state::{ClaimState, Places};
 pub(crate) use self::step::{Next, Refusal, Step, WaitReason};
@@ -107,7 +107,7 @@ pub(crate) type AnyLease = Weak<dyn Any + Send + Sync>;
 
 pub(crate) struct Table {
     state: Mutex<State>,
-    turn_limit: TurnLimit,
+    streak_limit: StreakLimit,
 }
 
 struct State {
@@ -211,14 +211,14 @@ impl ClaimId {
 }
 
 impl Table {
-    pub(crate) fn new(turn_limit: TurnLimit) -> Self {
+    pub(crate) fn new(streak_limit: StreakLimit) -> Self {
         let state = State {
             queues: HashMap::default(),
             recent: Recent::default(),
             counts: Counts::default(),
             is_scan_scheduled: false,
         };
-        Self { state: Mutex::new(state), turn_limit }
+        Self { state: Mutex::new(state), streak_limit }
     }
 
     /// Adds a request (claim) for `key` to the table, and returns what the request has to do first.
@@ -271,7 +271,7 @@ impl Table {
     ) -> bool {
         let place = id.key().place_number();
         let hold = |queue: &mut KeyQueue, index: usize, update: &mut Update<'_>| {
-            if queue.claims[index].token_state.is_abandoned() {
+            if queue.claims[index].token_state.is_leftover() {
                 return false;
             }
             queue.hold(index, place, holder, wakeups, update);
@@ -289,8 +289,8 @@ impl Table {
     /// Records that a lock is being released in the background, so its request may finish first.
     /// New requests for the key then wait for the release instead of failing with "lock is held"
     /// (rule 3 in the module docs).
-    pub(crate) fn orphan(&self, id: &ClaimId, now: Moment) {
-        self.update(id, now, KeyQueue::orphan);
+    pub(crate) fn request_ended(&self, id: &ClaimId, now: Moment) {
+        self.update(id, now, KeyQueue::request_ended);
     }
 
     /// Prepares a release just before it is sent. Returns the parameters that the store uses to
@@ -302,10 +302,10 @@ impl Table {
         now: Moment,
     ) -> (PassOn, Option<Box<Recipient>>) {
         let release = |queue: &mut KeyQueue, index, _: &mut Update<'_>| {
-            let pauses = queue.release(index, self.turn_limit, now)?;
+            let pauses = queue.release(index, self.streak_limit, now)?;
             let receiver =
                 if may_hand_over && !pauses { queue.choose_receiver(index, id, now) } else { None };
-            let pause_after = self.turn_limit.pause_after(pauses);
+            let pause_after = self.streak_limit.pause_after(pauses);
             let next_arrived = receiver.as_ref().map(|next| next.options.arrived);
             Some((queue.fairness.pass_on(now, pause_after, next_arrived), receiver))
         };
@@ -342,7 +342,7 @@ impl Table {
         if queue.claims.is_empty()
             && let Some(ended) = queues.remove(&id.key)
         {
-            recent.keep(id.key.hash, ended.fairness, now);
+            recent.remember(id.key.hash, ended.fairness, now);
         }
         Some(result)
     }

@@ -8,18 +8,18 @@ use crate::error::{AcquireError, LostReason};
 use crate::store::{StoreError, StoreErrorKind};
 
 /// If a request's future is not polled within this time after it was due to wake, it counts as
-/// *overdue*. One second is long enough for nearly any busy runtime, yet short enough
+/// *stalled*. One second is long enough for nearly any busy runtime, yet short enough
 /// that other requests get the lock within two seconds.
-pub(crate) const POLL_GRACE: Duration = Duration::from_secs(1);
+pub(crate) const POLL_TOLERANCE: Duration = Duration::from_secs(1);
 /// The interval at which a waiting request wakes itself, to prove that its future is still being
-/// polled. A stalled request is detected after this interval plus [`POLL_GRACE`], so it delays
+/// polled. A stalled request is detected after this interval plus [`POLL_TOLERANCE`], so it delays
 /// other requests by less than two seconds.
 pub(crate) const STEP_EVERY: Duration = Duration::from_millis(500);
 /// How many times an acquire call may start over before it fails. A call starts over if it loses a
 /// lock before returning, or if its locks were released because its future was polled too late.
 ///
 /// A few restarts are enough, because each late poll relaxes the deadline. For example, after a 3 s
-/// gap between polls, the call gets 6 s of `extra_grace` (capped at the TTL). The problem recurs
+/// gap between polls, the call gets 6 s of `extra_tolerance` (capped at the TTL). The problem recurs
 /// only if the gaps keep growing or exceed the TTL.
 const MAX_RESTARTS: u8 = 3;
 
@@ -54,7 +54,7 @@ pub(crate) struct AcquireOptions {
     /// When the acquire call began. Waiters are ordered by this time, both locally and in the
     /// store's wait queue. The value is the same for all of the call's keys, and survives restarts.
     pub(crate) arrived: Moment,
-    /// When the call began acquiring this key, or last restarted. The `grace_period()` is measured
+    /// When the call began acquiring this key, or last restarted. The `overtime()` is measured
     /// from this point.
     pub(crate) since: Moment,
     /// The time at which `max_wait` elapses.
@@ -63,13 +63,15 @@ pub(crate) struct AcquireOptions {
     pub(crate) if_down: IfDown,
     /// How many times the acquisition has restarted with new tokens.
     pub(crate) restarts: u8,
-    /// Extra time, on top of [`POLL_GRACE`], that a request may go unpolled before the background
+    /// Extra time, on top of [`POLL_TOLERANCE`], that a request may go unpolled before the background
     /// task releases its lock. Starts at zero and is raised after such a release, so that a rarely
     /// polled request can still succeed.
-    pub(crate) extra_grace: Duration,
+    pub(crate) extra_tolerance: Duration,
     pub(crate) ttl: Duration,
     pub(crate) command_timeout: Duration,
     pub(crate) max_waiters: usize,
+    /// A scheduled job is a standby even while it is in the queue for its key, so its long wait is not logged.
+    pub(crate) is_scheduled_job: bool,
 }
 
 /// The reason why an acquisition in progress must restart with new tokens.
@@ -89,12 +91,6 @@ impl AcquireOptions {
         self.if_held == IfHeld::Wait && self.since < self.give_up
     }
 
-    /// Whether the request is a scheduled job in the queue for its key. Only such a job ignores
-    /// `max_waiters`.
-    pub(crate) fn is_of_scheduled_job(&self) -> bool {
-        self.max_waiters == usize::MAX
-    }
-
     /// Whether the request would still wait for a held lock.
     pub(super) fn has_time(&self, now: Moment) -> bool {
         self.waits() && now < self.give_up
@@ -105,7 +101,7 @@ impl AcquireOptions {
         match error {
             // A timeout on a connection that is new or still being opened does not prove that the
             // store is down. Extend the deadline past `max_wait` to allow a retry.
-            AcquireError::Store(error) if error.is_connecting() => self.give_up + self.grace_period(),
+            AcquireError::Store(error) if error.is_connecting() => self.give_up + self.overtime(),
             AcquireError::Store(error) if !error.is_transient() => now,
             AcquireError::Contended(_) if self.if_held != IfHeld::Wait => now,
             _ => self.give_up,
@@ -120,7 +116,7 @@ impl AcquireOptions {
     /// How long a request may wait for the store connection to open, or for an earlier request's
     /// release to finish. This wait is allowed even if `max_wait` is shorter. The limit covers
     /// three commands: a release that times out, its retry, and an acquire attempt.
-    pub(crate) fn grace_period(&self) -> Duration {
+    pub(crate) fn overtime(&self) -> Duration {
         self.command_timeout * 3
     }
 
@@ -143,7 +139,7 @@ impl AcquireOptions {
                 ));
             }
             Interruption::Revoked { polled_at } => {
-                self.extra_grace = (now.since(polled_at) * 2).min(self.ttl);
+                self.extra_tolerance = (now.since(polled_at) * 2).min(self.ttl);
             }
         }
         self.restarts += 1;

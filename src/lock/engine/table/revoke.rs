@@ -1,8 +1,8 @@
 //! Decides whether a token needs a cleanup when its request ends, or when the request's future is
 //! no longer polled.
 //!
-//! **If a request's future stalls while its token may hold the lock, the token is revoked
-//! (revoked and released).** The request keeps its position among the waiters. If polling resumes,
+//! **If a request's future stalls while its token may hold the lock, the token is *revoked*:
+//! a cleanup removes it.** The request keeps its position among the waiters. If polling resumes,
 //! the request gets [`Step::Revoked`](super::Step::Revoked) and continues with a new token.
 //! Reusing the old token would be unsafe, because the cleanup could delete it while the work runs.
 //!
@@ -17,7 +17,7 @@ use super::fairness::ReleaseAnswer;
 use super::handover::{Handover, Recipient};
 use super::key::TableKey;
 use super::key_queue::{KeyQueue, Presence};
-use super::options::{AcquireOptions, POLL_GRACE};
+use super::options::{AcquireOptions, POLL_TOLERANCE};
 use super::state::{ClaimState, Phase};
 use super::step::{Next, Step};
 use super::token_state::{Disposal, TokenState};
@@ -30,7 +30,7 @@ const SEARCH_PAUSE: Duration = Duration::from_millis(100);
 
 /// A token that is no longer in use but may still be in the store. The caller must start a cleanup
 /// to remove it.
-pub(crate) struct Abandoned {
+pub(crate) struct Leftover {
     /// Identifies the table entry that tracks the token until the cleanup ends.
     pub(crate) id: ClaimId,
     pub(crate) token_state: Arc<TokenState>,
@@ -39,12 +39,12 @@ pub(crate) struct Abandoned {
     pub(crate) wants_any_place: bool,
 }
 
-/// Follow-up work for the caller to do outside the table's mutex after a request abandons its
+/// Follow-up work for the caller to do outside the table's mutex after a request stops using its
 /// token.
 #[derive(Default)]
 #[must_use]
-pub(crate) struct Left {
-    pub(crate) abandoned: Option<Abandoned>,
+pub(crate) struct FollowUp {
+    pub(crate) leftover: Option<Leftover>,
     /// Keeps a graceful shutdown waiting for the request until dropped. Set when that wait is no
     /// longer needed, usually because there is nothing to clean up. Drop it outside the table's
     /// mutex, because dropping it can wake the shutdown task.
@@ -56,7 +56,7 @@ pub(crate) struct Left {
 pub(crate) struct HoldEnd {
     /// Until when the lock must outlive its work, for example to mark a job as finished. If set,
     /// the background cleanup extends the lock instead of releasing it.
-    pub(crate) kept_until: Option<Moment>,
+    pub(crate) cooldown_end: Option<Moment>,
     /// The outcome of the initial release command, if one was sent.
     pub(crate) answer: Option<ReleaseAnswer>,
 }
@@ -64,7 +64,7 @@ pub(crate) struct HoldEnd {
 impl Table {
     /// Records that a request is done with its key. `hold` describes how the lock was released, and
     /// is `None` if the acquisition failed or was cancelled.
-    pub(crate) fn end_claim(&self, id: &ClaimId, hold: Option<HoldEnd>, now: Moment) -> Left {
+    pub(crate) fn end_claim(&self, id: &ClaimId, hold: Option<HoldEnd>, now: Moment) -> FollowUp {
         let end = |queue: &mut KeyQueue, index: usize, update: &mut Update<'_>| {
             if queue.claims[index].phase == Phase::Receiving {
                 // The request was dropped while the lock was being handed over to it. Do not
@@ -73,33 +73,33 @@ impl Table {
                 //
                 // A graceful shutdown already waits for the previous holder. Take this request out
                 // of the shutdown tracker, so that the same lock is not counted twice.
-                queue.orphan(index, update);
-                return Left { abandoned: None, task: queue.claims[index].token_state.take_task() };
+                queue.request_ended(index, update);
+                return FollowUp { leftover: None, task: queue.claims[index].token_state.take_task() };
             }
             queue.end_claim(index, id, hold, update)
         };
-        let left = self.update(id, now, end);
-        debug_assert!(left.is_some(), "a claim stays in the table until it ends, and ends once");
-        left.unwrap_or_default()
+        let follow_up = self.update(id, now, end);
+        debug_assert!(follow_up.is_some(), "a claim stays in the table until it ends, and ends once");
+        follow_up.unwrap_or_default()
     }
 
     /// Delivers the result of a handover command to the receiving request. If that request was
     /// cancelled in the meantime, ends its table entry and returns any token that needs a cleanup.
-    pub(crate) fn handed_over(&self, receiver: &Recipient, result: Handover, now: Moment) -> Left {
+    pub(crate) fn handed_over(&self, receiver: &Recipient, result: Handover, now: Moment) -> FollowUp {
         let report = |queue: &mut KeyQueue, index: usize, update: &mut Update<'_>| {
             // Ignore a result that arrives too late: the receiver may have stopped waiting for it,
             // and may even have restarted with a new token.
             let claim = &queue.claims[index];
             if claim.phase == Phase::Receiving && claim.token_state.token == receiver.token {
                 queue.receive(index, result, update);
-                if queue.claims[index].orphaned_at.is_some() {
+                if queue.claims[index].ended_at.is_some() {
                     // The request has ended, so this may be the last reference to its token state,
                     // which must be dropped outside the mutex.
                     update.deferred().token_states.push(Arc::clone(&queue.claims[index].token_state));
                     return queue.end_claim(index, &receiver.id, None, update);
                 }
             }
-            Left::default()
+            FollowUp::default()
         };
         self.update(&receiver.id, now, report).unwrap_or_default()
     }
@@ -112,9 +112,9 @@ impl Table {
         id: &ClaimId,
         token_state: Arc<TokenState>,
         options: &AcquireOptions,
-    ) -> (Next, Left) {
+    ) -> (Next, FollowUp) {
         let restart = |queue: &mut KeyQueue, index: usize, update: &mut Update<'_>| {
-            let left = queue.retire_token(index, &id.key, update);
+            let follow_up = queue.retire_token(index, &id.key, update);
             let claim = &mut queue.claims[index];
             claim.token_state = token_state;
             if let Some(wait) = &mut claim.wait {
@@ -128,9 +128,10 @@ impl Table {
                 wait.handed_over_at = None;
                 wait.set_refusal(None, update);
             }
-            (queue.step(index, update), left)
+            (queue.step(index, update), follow_up)
         };
-        self.update(id, options.since, restart).unwrap_or_else(|| (Next::of(Step::Revoked), Left::default()))
+        self.update(id, options.since, restart)
+            .unwrap_or_else(|| (Next::of(Step::Revoked), FollowUp::default()))
     }
 
     /// Finds requests whose futures are no longer being polled, and wakes the waiters blocked
@@ -144,7 +145,7 @@ impl Table {
         &self,
         now: Moment,
         is_draining: bool,
-    ) -> (Vec<(Abandoned, AcquireOptions)>, Option<Moment>) {
+    ) -> (Vec<(Leftover, AcquireOptions)>, Option<Moment>) {
         // Declare `deferred` before the mutex guard, so that its destructor runs after unlocking.
         let mut deferred = None;
         let State { queues, counts, is_scan_scheduled, .. } = &mut *self.state.lock();
@@ -155,8 +156,8 @@ impl Table {
         let mut update = Update { now, counts, deferred: &mut deferred };
         let mut revoked = Vec::new();
         // New requests schedule no scan of their own while one is pending. A request that arrives
-        // now can count as stalled after `POLL_GRACE` at the earliest, so scan again by then.
-        let mut next = now + POLL_GRACE;
+        // now can count as stalled after `POLL_TOLERANCE` at the earliest, so scan again by then.
+        let mut next = now + POLL_TOLERANCE;
         for (key, queue) in queues {
             // Iterate backwards, so that removing or appending an entry does not shift the indexes
             // still to be visited.
@@ -164,15 +165,15 @@ impl Table {
                 let claim = &queue.claims[index];
                 let Some(wait) = &claim.wait else { continue };
                 let options = wait.options;
-                if now < wait.overdue_at {
+                if now < wait.stalls_at {
                     if claim.phase != Phase::Waiting {
-                        next = next.min(wait.overdue_at);
+                        next = next.min(wait.stalls_at);
                     }
                     continue;
                 }
-                let left = queue.revoke(index, key, is_draining, &mut update);
-                revoked.extend(left.abandoned.map(|abandoned| (abandoned, options)));
-                update.deferred().tasks.extend(left.task);
+                let follow_up = queue.revoke(index, key, is_draining, &mut update);
+                revoked.extend(follow_up.leftover.map(|leftover| (leftover, options)));
+                update.deferred().tasks.extend(follow_up.task);
             }
             queue.advance(&mut update);
         }
@@ -187,54 +188,60 @@ impl KeyQueue {
         id: &ClaimId,
         hold: Option<HoldEnd>,
         update: &mut Update<'_>,
-    ) -> Left {
-        let HoldEnd { kept_until, answer } = hold.unwrap_or(HoldEnd { kept_until: None, answer: None });
-        let is_kept = kept_until.is_some();
+    ) -> FollowUp {
+        let HoldEnd { cooldown_end, answer } = hold.unwrap_or(HoldEnd { cooldown_end: None, answer: None });
+        let has_cooldown = cooldown_end.is_some();
         let claim = &mut self.claims[index];
-        let (presence, left) = match claim.token_state.abandon(is_kept) {
-            Disposal::Nothing(task) => (Presence::Gone, Left { abandoned: None, task }),
+        let (presence, follow_up) = match claim.token_state.end_use(has_cooldown) {
+            Disposal::Nothing(task) => (Presence::Gone, FollowUp { leftover: None, task }),
             Disposal::StartCleanup => {
-                claim.kept_until = kept_until.map_or(OptionalMoment::NONE, OptionalMoment::of);
-                let abandoned = claim.abandoned(id.clone());
-                let presence = if is_kept { Presence::AwaitingExpiry } else { Presence::CleaningUp };
-                (presence, Left { abandoned: Some(abandoned), task: None })
+                claim.cooldown_end = cooldown_end.map_or(OptionalMoment::NONE, OptionalMoment::of);
+                let leftover = claim.leftover(id.clone());
+                let presence = if has_cooldown { Presence::AwaitingExpiry } else { Presence::CleaningUp };
+                (presence, FollowUp { leftover: Some(leftover), task: None })
             }
             Disposal::CleanupRuns => {
                 self.await_cleanup_again(index);
-                (Presence::Gone, Left::default())
+                (Presence::Gone, FollowUp::default())
             }
         };
         self.leave(index, presence, answer, update);
-        left
+        follow_up
     }
 
     /// Handles the request at `index`, whose future was not polled in time. If the request's token
     /// may hold the lock, revokes the token and returns it for cleanup.
-    fn revoke(&mut self, index: usize, key: &TableKey, is_draining: bool, update: &mut Update<'_>) -> Left {
+    fn revoke(
+        &mut self,
+        index: usize,
+        key: &TableKey,
+        is_draining: bool,
+        update: &mut Update<'_>,
+    ) -> FollowUp {
         let claim = &self.claims[index];
-        let Some(wait) = claim.wait.as_ref().filter(|_| !claim.token_state.is_abandoned()) else {
-            return Left::default();
+        let Some(wait) = claim.wait.as_ref().filter(|_| !claim.token_state.is_leftover()) else {
+            return FollowUp::default();
         };
         if claim.phase == Phase::Receiving {
             // The handover to this request timed out because the previous holder's future is no
             // longer being polled. Treat the command as unanswered.
             let id = claim.id(key);
             self.receive(index, Handover::Unanswered, update);
-            let request_was_dropped = self.claims[index].orphaned_at.is_some();
+            let request_was_dropped = self.claims[index].ended_at.is_some();
             return if request_was_dropped {
                 self.end_claim(index, &id, None, update)
             } else {
-                Left::default()
+                FollowUp::default()
             };
         }
         if !claim.token_state.traces().may_hold_lock() {
-            return Left {
-                abandoned: None,
+            return FollowUp {
+                leftover: None,
                 task: is_draining.then(|| claim.token_state.take_task()).flatten(),
             };
         }
-        if update.now < wait.overdue_at + wait.options.extra_grace {
-            return Left::default();
+        if update.now < wait.stalls_at + wait.options.extra_tolerance {
+            return FollowUp::default();
         }
         debug_assert_eq!(claim.phase, Phase::Attempting, "the store has no trace of a waiting claim");
         self.retire_token(index, key, update)
@@ -242,18 +249,18 @@ impl KeyQueue {
 
     /// Revokes the token of the request at `index`, and returns the token for cleanup if it may be
     /// in the store. The request keeps its position in the queue.
-    fn retire_token(&mut self, index: usize, key: &TableKey, update: &mut Update<'_>) -> Left {
-        match self.claims[index].token_state.abandon(false) {
-            Disposal::Nothing(task) => Left { abandoned: None, task },
+    fn retire_token(&mut self, index: usize, key: &TableKey, update: &mut Update<'_>) -> FollowUp {
+        match self.claims[index].token_state.end_use(false) {
+            Disposal::Nothing(task) => FollowUp { leftover: None, task },
             Disposal::StartCleanup => {
                 let entry = self.claims[index].cleanup_entry(update.counts.next_sequence());
-                let abandoned = entry.abandoned(entry.id(key));
+                let leftover = entry.leftover(entry.id(key));
                 self.claims.push(entry);
-                Left { abandoned: Some(abandoned), task: None }
+                FollowUp { leftover: Some(leftover), task: None }
             }
             Disposal::CleanupRuns => {
                 self.await_cleanup_again(index);
-                Left::default()
+                FollowUp::default()
             }
         }
     }
@@ -272,8 +279,8 @@ impl KeyQueue {
 }
 
 impl ClaimState {
-    fn abandoned(&self, id: ClaimId) -> Abandoned {
-        Abandoned { id, token_state: Arc::clone(&self.token_state), wants_any_place: self.wants.has_limit() }
+    fn leftover(&self, id: ClaimId) -> Leftover {
+        Leftover { id, token_state: Arc::clone(&self.token_state), wants_any_place: self.wants.has_limit() }
     }
 
     /// Builds the id of this table entry, using the key that the request asked for. Do not call

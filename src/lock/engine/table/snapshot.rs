@@ -87,13 +87,13 @@ impl Table {
 
     /// Returns the lock name and key of each finished request whose token is still being removed
     /// from the store.
-    pub(crate) fn orphaned(&self) -> Vec<(&'static str, LockKey)> {
-        let mut orphaned = Vec::new();
+    pub(crate) fn leftovers(&self) -> Vec<(&'static str, LockKey)> {
+        let mut leftovers = Vec::new();
         for (key, queue) in &self.state.lock().queues {
-            let claims = queue.claims.iter().filter(|claim| claim.orphaned_at.is_some());
-            orphaned.extend(claims.map(|claim| (claim.lock, key.key.whole().clone())));
+            let claims = queue.claims.iter().filter(|claim| claim.ended_at.is_some());
+            leftovers.extend(claims.map(|claim| (claim.lock, key.key.whole().clone())));
         }
-        orphaned
+        leftovers
     }
 
     /// A consistent snapshot of all waiting requests and all [`holders`](Self::holders).
@@ -105,7 +105,7 @@ impl Table {
             let mut waiters = HashMap::new();
             for claim in &queue.claims {
                 held.extend(claim.holder.clone());
-                let Some(wait) = claim.wait.as_ref().filter(|_| claim.orphaned_at.is_none()) else {
+                let Some(wait) = claim.wait.as_ref().filter(|_| claim.ended_at.is_none()) else {
                     continue;
                 };
                 let mut position = 0;

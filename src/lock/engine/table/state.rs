@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use tokio::sync::Notify;
 
-use super::options::{AcquireOptions, IfHeld, POLL_GRACE};
+use super::options::{AcquireOptions, IfHeld, POLL_TOLERANCE};
 use super::token_state::TokenState;
 use super::{AnyLease, Sequence, Update};
 use crate::clock::{Moment, OptionalMoment};
@@ -20,7 +20,7 @@ pub(super) struct ClaimState {
     pub(super) number: Sequence,
     /// When the request ended, if its token is still being removed in the background. Requests with
     /// a higher sequence number arrived afterwards, and may have to wait for the removal.
-    pub(super) orphaned_at: Option<Sequence>,
+    pub(super) ended_at: Option<Sequence>,
     pub(super) token_state: Arc<TokenState>,
     /// The lock's name in metrics and logs.
     pub(super) lock: &'static str,
@@ -34,7 +34,7 @@ pub(super) struct ClaimState {
     /// cleared when the work has ended and only the token's cleanup remains.
     pub(super) holder: Option<AnyLease>,
     /// The end of the `hold_at_least` period, if a cleanup still has to store that period.
-    pub(super) kept_until: OptionalMoment,
+    pub(super) cooldown_end: OptionalMoment,
     /// Requests do not wait for this leftover's removal, only because its release got no connection.
     pub(super) is_removal_skipped: bool,
 }
@@ -81,7 +81,7 @@ pub(super) struct WaitState {
     /// When this request entered the table, last restarted or met a leftover, as a sequence number.
     /// This request waits for the pending releases of requests that ended before that point.
     pub(super) token_since: Sequence,
-    /// The wait for those releases ends one [`AcquireOptions::grace_period`] after this time.
+    /// The wait for those releases ends one [`AcquireOptions::overtime`] after this time.
     pub(super) awaits_removals_from: Moment,
     /// When the attempt that is in flight was sent.
     pub(super) sent_at: OptionalMoment,
@@ -89,9 +89,9 @@ pub(super) struct WaitState {
     /// Whether this request is counted as a waiter, against the limit `max_waiters`.
     pub(super) is_admitted: bool,
     /// The time by which the request's future must be polled again, or the request counts as
-    /// stalled. See [`POLL_GRACE`]. While a lock is being handed over to the request (`Receiving`),
+    /// stalled. See [`POLL_TOLERANCE`]. While a lock is being handed over to the request (`Receiving`),
     /// this is the deadline for the handover's result instead.
-    pub(super) overdue_at: Moment,
+    pub(super) stalls_at: Moment,
     /// The latest reason why the lock was unavailable. Requests behind this one that cannot wait
     /// may fail with this error, without contacting the store.
     ///
@@ -110,7 +110,7 @@ pub(super) struct WaitState {
     pub(super) waker: Option<Arc<Notify>>,
     /// Whether this request is waiting for an earlier request's token to be removed (rule 3 in
     /// `mod.rs`). If so, it must be woken whenever a claim leaves the queue.
-    pub(super) awaits_predecessor: bool,
+    pub(super) awaits_removal: bool,
     /// Whether this request has already slept briefly to let older, stalled requests resume. The
     /// request sleeps only once, and then overtakes any that are still not being polled (rule 4 in
     /// `mod.rs`).
@@ -126,7 +126,7 @@ pub(super) struct WaitState {
 pub(super) struct Releases {
     pub(super) tokens: Vec<OwnerToken>,
     /// The request has already waited in vain for the removal of a token that may hold the lock.
-    pub(super) is_removal_overdue: bool,
+    pub(super) is_removal_stuck: bool,
     /// The request has not waited for a removal that got no connection.
     pub(super) has_skipped_removal: bool,
 }
@@ -171,19 +171,19 @@ impl ClaimState {
             sent_at: OptionalMoment::NONE,
             releases: None,
             is_admitted: false,
-            overdue_at: options.since,
+            stalls_at: options.since,
             refusal: None,
             refusals: 0,
             is_refusal_outdated: false,
             handed_over_at: None,
             waker: None,
-            awaits_predecessor: false,
+            awaits_removal: false,
             has_yielded: false,
             wakeups: None,
         };
         Self {
             number,
-            orphaned_at: None,
+            ended_at: None,
             token_state,
             lock: options.lock,
             wants,
@@ -191,7 +191,7 @@ impl ClaimState {
             phase: Phase::Waiting,
             wait: Some(Box::new(wait)),
             holder: None,
-            kept_until: OptionalMoment::NONE,
+            cooldown_end: OptionalMoment::NONE,
             is_removal_skipped: false,
         }
     }
@@ -201,7 +201,7 @@ impl ClaimState {
     pub(super) fn cleanup_entry(&self, number: Sequence) -> Self {
         Self {
             number,
-            orphaned_at: Some(number),
+            ended_at: Some(number),
             token_state: Arc::clone(&self.token_state),
             lock: self.lock,
             wants: self.wants,
@@ -209,7 +209,7 @@ impl ClaimState {
             phase: Phase::CleaningUp,
             wait: None,
             holder: None,
-            kept_until: OptionalMoment::NONE,
+            cooldown_end: OptionalMoment::NONE,
             is_removal_skipped: false,
         }
     }
@@ -237,7 +237,7 @@ impl ClaimState {
     /// A client's next request can arrive before its previous lock is released, and must not get
     /// HTTP 409 as a result. The table cannot identify clients, so the wait covers every request
     /// that ended before `claim` arrived.
-    pub(super) fn is_predecessor_of(&self, claim: &Self) -> bool {
+    pub(super) fn must_be_removed_before(&self, claim: &Self) -> bool {
         let Some(wait) = &claim.wait else { return false };
         let has_ended_before = match self.phase {
             // A job normally gives up if the lock is held, but it does wait for a local release in
@@ -245,7 +245,7 @@ impl ClaimState {
             // that.
             Phase::Releasing { .. } if wait.options.if_held != IfHeld::Wait => true,
             Phase::AwaitingExpiry => false,
-            _ => self.orphaned_at.is_some_and(|orphaned_at| orphaned_at < wait.token_since),
+            _ => self.ended_at.is_some_and(|ended_at| ended_at < wait.token_since),
         };
         has_ended_before && self.competes_for(claim.wants)
     }
@@ -261,11 +261,11 @@ impl ClaimState {
 
     /// Whether the request is still acquiring the lock, and its future is still being polled.
     pub(super) fn is_polled(&self, now: Moment) -> bool {
-        self.wait.as_ref().is_some_and(|wait| now < wait.overdue_at)
+        self.wait.as_ref().is_some_and(|wait| now < wait.stalls_at)
     }
 
     /// Whether the request is still acquiring the lock, but its future is no longer polled.
-    pub(super) fn is_overdue(&self, now: Moment) -> bool {
+    pub(super) fn is_stalled(&self, now: Moment) -> bool {
         self.wait.is_some() && self.phase != Phase::Receiving && !self.is_polled(now)
     }
 
@@ -296,11 +296,11 @@ impl ClaimState {
     pub(super) fn start_attempting(&mut self, update: &mut Update<'_>) {
         self.phase = Phase::Attempting;
         if let Some(wait) = &mut self.wait {
-            // The woken future must be polled within `POLL_GRACE` (1 s), or by its existing
+            // The woken future must be polled within `POLL_TOLERANCE` (1 s), or by its existing
             // deadline if that is earlier. Until then, it blocks the requests behind it. If each
             // request got a fresh second, ten stalled requests in a row would block the key for ten
             // seconds.
-            wait.overdue_at = wait.overdue_at.min(update.now + POLL_GRACE);
+            wait.stalls_at = wait.stalls_at.min(update.now + POLL_TOLERANCE);
             wait.wake(update);
         }
     }
@@ -315,9 +315,9 @@ impl ClaimState {
 
 impl WaitState {
     /// Records that the request's future should next be polled by `moment`. If it has not been
-    /// polled `POLL_GRACE` after that, the request is considered stalled (overdue).
+    /// polled `POLL_TOLERANCE` after that, the request is considered stalled.
     pub(super) fn steps_by(&mut self, moment: Moment) {
-        self.overdue_at = moment + POLL_GRACE;
+        self.stalls_at = moment + POLL_TOLERANCE;
     }
 
     pub(super) fn wake(&mut self, update: &mut Update<'_>) {

@@ -76,7 +76,7 @@ pub(crate) enum WaitReason {
     /// The store refused the attempt. The request watches the key and retries after a delay.
     Store { inherited: Option<Wakeups> },
     /// An earlier request's token is still being removed from the store (rule 3 in `mod.rs`).
-    Predecessor,
+    Removal,
     /// Another local request is handing the lock over to this one, and the store has not replied
     /// yet.
     Handover,
@@ -103,7 +103,7 @@ impl KeyQueue {
             Phase::Receiving if !self.claims[index].is_polled(update.now) => {
                 self.receive(index, Handover::Unanswered, update)
             }
-            Phase::Attempting if self.claims[index].token_state.is_abandoned() => {
+            Phase::Attempting if self.claims[index].token_state.is_leftover() => {
                 return Next::of(Step::Revoked);
             }
             Phase::Attempting if self.has_to_wait_again(index, update.now) => {
@@ -134,7 +134,7 @@ impl KeyQueue {
         // If the background task revoked the token during the attempt, discard the error and
         // restart with a new token. The error is unreliable, because the reported lock holder could
         // be this request's own revoked token.
-        let Some(wait) = claim.wait.as_mut().filter(|_| !claim.token_state.is_abandoned()) else {
+        let Some(wait) = claim.wait.as_mut().filter(|_| !claim.token_state.is_leftover()) else {
             update.deferred().errors.push(error);
             return Next::of(Step::Revoked);
         };
@@ -177,8 +177,8 @@ impl KeyQueue {
     }
 
     fn attempting(&mut self, index: usize, update: &mut Update<'_>) -> Option<Step> {
-        let predecessors = self.waits_for_predecessors(index, update.now);
-        let passes_overdue = self.is_behind_overdue(index, update.now);
+        let removals = self.waits_for_removals(index, update.now);
+        let passes_stalled = self.is_behind_stalled(index, update.now);
         let pause_until = self.fairness.pause_until();
         let wait = self.claims[index].wait.as_mut()?;
         wait.waker = None;
@@ -186,8 +186,8 @@ impl KeyQueue {
         if let Some(sent) = wait.handed_over_at.take() {
             return Some(Step::Take { sent });
         }
-        if let Some(until) = predecessors {
-            return self.wait(index, until, WaitReason::Predecessor);
+        if let Some(until) = removals {
+            return self.wait(index, until, WaitReason::Removal);
         }
         // Wait until the fairness pause ends, so that other processes can acquire the lock. Even a
         // request whose `max_wait` has elapsed must wait. If such requests were exempt, a steady
@@ -198,7 +198,7 @@ impl KeyQueue {
         // Yield once before overtaking earlier requests whose futures have stalled (rule 4 in
         // `mod.rs`). Futures that were suspended together, for example in one stream, resume in
         // arbitrary order, and the first to resume would otherwise jump the queue.
-        if passes_overdue && wait.is_admitted && !wait.has_yielded {
+        if passes_stalled && wait.is_admitted && !wait.has_yielded {
             wait.has_yielded = true;
             return self.wait(index, update.now + PAUSE_BEFORE_OVERTAKING, WaitReason::Pause);
         }
@@ -222,7 +222,7 @@ impl KeyQueue {
     fn receiving(&mut self, index: usize) -> Option<Step> {
         let wait = self.claims[index].wait.as_mut()?;
         let woken = Arc::clone(wait.waker.insert(Arc::default()));
-        Some(Step::Wait { woken, until: wait.overdue_at, reason: WaitReason::Handover })
+        Some(Step::Wait { woken, until: wait.stalls_at, reason: WaitReason::Handover })
     }
 
     /// Chooses the next step for a request queued behind another local request: wait, give up, or
@@ -238,7 +238,7 @@ impl KeyQueue {
         // then does its failure imply that our attempt would fail too.
         let is_rival = blocker.wants == wants;
         let refusal = blocker.wait.as_ref().and_then(|wait| wait.current_refusal());
-        let predecessors = self.waits_for_predecessors(index, now);
+        let removals = self.waits_for_removals(index, now);
 
         let waiters = self.claims[..index].iter().filter(|other| other.waits_for(wants)).count();
         let was_admitted = wait.is_admitted;
@@ -248,7 +248,7 @@ impl KeyQueue {
             // The metrics count this wait as contention only if a running request wants the same
             // lock or places. They do not count the first waiter for an ordinary lock while it
             // merely waits for a finished request's release.
-            let is_contended = is_rival && (waiters > 0 || wants.has_limit() || predecessors.is_none());
+            let is_contended = is_rival && (waiters > 0 || wants.has_limit() || removals.is_none());
             update.counts.waiters += usize::from(!was_admitted);
             self.claims[index].wait.as_mut()?.is_admitted = true;
             let until = options.give_up.min(now + STEP_EVERY);
@@ -262,7 +262,7 @@ impl KeyQueue {
             None
         } else if options.waits() && !is_admitted {
             Some(Step::Refuse(AcquireError::QueueFull))
-        } else if blocker.phase != Phase::Holding && predecessors.is_none() && self.has_predecessors(index) {
+        } else if blocker.phase != Phase::Holding && removals.is_none() && self.has_removals_ahead(index) {
             // The request has waited in vain for the removal of a token. What blocks it may be only
             // that token, or a refusal from the time before that token's request ended.
             None
@@ -290,8 +290,8 @@ impl KeyQueue {
             self.claims[index].phase = Phase::Attempting;
             return self.attempting(index, update).map(Next::of);
         };
-        match predecessors {
-            Some(until) => self.wait(index, until, WaitReason::Predecessor).map(Next::of),
+        match removals {
+            Some(until) => self.wait(index, until, WaitReason::Removal).map(Next::of),
             None => Some(Next::of(refuse)),
         }
     }
@@ -307,7 +307,7 @@ impl KeyQueue {
         // example, if running local requests hold 3 of 10 places, allow `max_waiters` + 7 waiters.
         if wants.has_limit() && !is_refused {
             let is_used = |other: &&ClaimState| {
-                other.has_lock() && other.orphaned_at.is_none() && other.competes_for(*wants)
+                other.has_lock() && other.ended_at.is_none() && other.competes_for(*wants)
             };
             most += wants.range().len().saturating_sub(self.claims.iter().filter(is_used).count());
         }
@@ -328,20 +328,21 @@ impl KeyQueue {
 
     /// If this request must wait for finished requests' tokens to be removed, returns the time at
     /// which to check again (rule 3 in `mod.rs`).
-    fn waits_for_predecessors(&self, index: usize, now: Moment) -> Option<Moment> {
-        let wait = self.claims[index].wait.as_ref().filter(|_| self.has_predecessors(index))?;
-        let end = wait.awaits_removals_from + wait.options.grace_period();
+    fn waits_for_removals(&self, index: usize, now: Moment) -> Option<Moment> {
+        let wait = self.claims[index].wait.as_ref().filter(|_| self.has_removals_ahead(index))?;
+        let end = wait.awaits_removals_from + wait.options.overtime();
         (now < end).then(|| end.min(now + STEP_EVERY))
     }
 
-    fn has_predecessors(&self, index: usize) -> bool {
-        self.claims.len() > 1 && self.claims.iter().any(|other| other.is_predecessor_of(&self.claims[index]))
+    fn has_removals_ahead(&self, index: usize) -> bool {
+        self.claims.len() > 1
+            && self.claims.iter().any(|other| other.must_be_removed_before(&self.claims[index]))
     }
 
     fn wait(&mut self, index: usize, until: Moment, reason: WaitReason) -> Option<Step> {
         let wait = self.claims[index].wait.as_mut()?;
         wait.steps_by(until);
-        wait.awaits_predecessor = matches!(reason, WaitReason::Predecessor);
+        wait.awaits_removal = matches!(reason, WaitReason::Removal);
         // Use a fresh `Notify` for each wait, so that a stale wakeup from the previous wait cannot
         // trigger an attempt.
         let woken = Arc::clone(wait.waker.insert(Arc::default()));

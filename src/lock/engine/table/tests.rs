@@ -15,7 +15,7 @@ struct Rig(Table);
 
 impl Rig {
     fn new() -> Self {
-        Self(Table::new(TurnLimit { turns: u32::MAX, time: SECOND }))
+        Self(Table::new(StreakLimit { holds: u32::MAX, time: SECOND }))
     }
 
     fn enter_at(&self, name: &str, max_wait: Duration, max_waiters: usize, now: Moment) -> (ClaimId, Step) {
@@ -23,7 +23,7 @@ impl Rig {
             lock: "orders",
             arrived: now,
             restarts: 0,
-            extra_grace: Duration::ZERO,
+            extra_tolerance: Duration::ZERO,
             since: now,
             give_up: now + max_wait,
             if_held: IfHeld::Wait,
@@ -31,6 +31,7 @@ impl Rig {
             ttl: SECOND,
             command_timeout: SECOND,
             max_waiters,
+            is_scheduled_job: false,
         };
         let token_state = TokenState::new(OwnerToken::random(), TaskTracker::new().token());
         let Entered { id, next, .. } =
@@ -54,7 +55,7 @@ impl Rig {
     }
 
     fn leave(&self, id: &ClaimId) {
-        assert!(self.0.end_claim(id, None, NOW).abandoned.is_none());
+        assert!(self.0.end_claim(id, None, NOW).leftover.is_none());
     }
 
     /// Sets up a handover in progress, and returns the lock holder and the receiving waiter.
@@ -135,11 +136,11 @@ fn handover_to_a_dropped_waiter_needs_cleanup_unless_the_store_refused_it() {
         let rig = Rig::new();
         let (giver, receiver) = rig.hand_over();
         rig.leave(&receiver.id);
-        let abandoned = rig.0.handed_over(&receiver, result, NOW).abandoned;
-        assert_eq!(abandoned.is_some(), has_lock, "{result:?}");
-        if let Some(abandoned) = abandoned {
-            assert_eq!(abandoned.token_state.traces().giver.is_some(), result == Handover::Unanswered);
-            rig.0.report(&abandoned.id, Presence::Gone, NOW);
+        let leftover = rig.0.handed_over(&receiver, result, NOW).leftover;
+        assert_eq!(leftover.is_some(), has_lock, "{result:?}");
+        if let Some(leftover) = leftover {
+            assert_eq!(leftover.token_state.traces().giver.is_some(), result == Handover::Unanswered);
+            rig.0.report(&leftover.id, Presence::Gone, NOW);
         }
         rig.leave(&giver);
         rig.check_empty();
@@ -150,15 +151,15 @@ fn handover_to_a_dropped_waiter_needs_cleanup_unless_the_store_refused_it() {
 fn handed_over_lock_is_revoked_if_the_waiter_does_not_claim_it_in_time() {
     let rig = Rig::new();
     let (giver, receiver) = rig.hand_over();
-    assert!(rig.0.handed_over(&receiver, Handover::Done { sent: NOW }, NOW).abandoned.is_none());
+    assert!(rig.0.handed_over(&receiver, Handover::Done { sent: NOW }, NOW).leftover.is_none());
     rig.leave(&giver);
-    let (abandoned, next) = rig.0.revoke(NOW + POLL_GRACE / 2, false);
-    assert_eq!((abandoned.len(), next), (0, Some(NOW + POLL_GRACE)));
-    let late = NOW + POLL_GRACE;
-    let (abandoned, _) = rig.0.revoke(late, false);
+    let (leftover, next) = rig.0.revoke(NOW + POLL_TOLERANCE / 2, false);
+    assert_eq!((leftover.len(), next), (0, Some(NOW + POLL_TOLERANCE)));
+    let late = NOW + POLL_TOLERANCE;
+    let (leftover, _) = rig.0.revoke(late, false);
     assert!(matches!(rig.0.step(&receiver.id, late).step, Step::Revoked));
     assert!(!rig.0.hold(&receiver.id, Weak::<()>::new(), None, Grant { sent: NOW, answered: late }));
-    rig.0.report(&abandoned[0].0.id, Presence::Gone, late);
+    rig.0.report(&leftover[0].0.id, Presence::Gone, late);
     rig.leave(&receiver.id);
     rig.check_empty();
     assert_eq!(rig.0.revoke(late, false).1, None);
@@ -171,8 +172,8 @@ fn late_handover_result_is_ignored_after_the_waiter_restarts_with_a_new_token() 
     rig.leave(&giver);
     let late = NOW + SECOND * 10;
     rig.0.revoke(NOW + SECOND * 5, false);
-    let (abandoned, _) = rig.0.revoke(late, false);
-    rig.0.report(&abandoned[0].0.id, Presence::Gone, late);
+    let (leftover, _) = rig.0.revoke(late, false);
+    rig.0.report(&leftover[0].0.id, Presence::Gone, late);
     let (next_giver, _) = rig.enter_at("a", SECOND * 60, 3, late);
     assert!(rig.0.hold(&next_giver, Weak::<()>::new(), None, Grant { sent: late, answered: late }));
     let token_state = TokenState::new(OwnerToken::random(), TaskTracker::new().token());

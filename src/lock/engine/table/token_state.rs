@@ -139,7 +139,7 @@ impl TokenState {
 
     /// Whether the request no longer owns the token, because the request ended or its future was
     /// not polled in time.
-    pub(super) fn is_abandoned(&self) -> bool {
+    pub(super) fn is_leftover(&self) -> bool {
         self.state.lock().traces.user != User::Request
     }
 
@@ -231,13 +231,13 @@ impl TokenState {
     /// Records that the request is done with its token, and returns whether to start a background
     /// cleanup. A cleanup is needed if the token may be in the store or may still be written.
     ///
-    /// Set `is_kept` if the lock must stay held after its work, for example to mark a job as
+    /// Set `has_cooldown` if the lock must stay held after its work, for example to mark a job as
     /// finished. This always needs a cleanup, which extends the lock instead of releasing it.
-    pub(super) fn abandon(&self, is_kept: bool) -> Disposal {
+    pub(super) fn end_use(&self, has_cooldown: bool) -> Disposal {
         let mut state = self.state.lock();
         if state.traces.user == User::Cleanup {
             Disposal::CleanupRuns
-        } else if is_kept || state.traces.exist() {
+        } else if has_cooldown || state.traces.exist() {
             state.traces.user = User::Cleanup;
             Disposal::StartCleanup
         } else {

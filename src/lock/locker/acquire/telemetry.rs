@@ -15,7 +15,7 @@ impl Acquisition<'_> {
             }
             (WaitReason::Store { .. }, Some(_)) => "the store reports another holder",
             (WaitReason::Store { .. }, None) => "a store command failed and will be retried",
-            (WaitReason::Predecessor, _) => "the lock of an earlier request is still being released",
+            (WaitReason::Removal, _) => "the lock of an earlier request is still being released",
             (WaitReason::Handover, _) => "it is being handed over to this request",
             (WaitReason::Pause, _) => "letting other processes or earlier requests go first",
         };
@@ -27,7 +27,7 @@ impl Acquisition<'_> {
     /// Logs a long wait, except for a standby. `run_once` and fills do not wait in an acquisition,
     /// and log their waits themselves.
     pub(super) fn log_long_wait(&self, claim: &Claim) {
-        if !self.options.waits() || self.options.is_of_scheduled_job() {
+        if !self.options.waits() || self.options.is_scheduled_job {
             return;
         }
         let LockContext { engine, metrics, .. } = self.context();

@@ -60,7 +60,7 @@ impl Several<'_> {
             let own_turn = std::mem::replace(&mut turn, of_next);
             acquisitions.push(async move {
                 let Some(result) = tried.acquire(own_turn, next_turn, self.wait).await else { return Ok(()) };
-                self.keep(index, result)
+                self.put(index, result)
             });
         }
         send_batch(acquisitions).await?;

@@ -227,10 +227,10 @@ impl Several<'_> {
 
     /// Acquires the key at `index` and adds the lock to those acquired so far.
     async fn acquire_key(&self, index: usize, options: AcquireOptions) -> Result<(), Refused> {
-        self.keep(index, self.acquire_one(self.keys[index].prefixed.clone(), options).await)
+        self.put(index, self.acquire_one(self.keys[index].prefixed.clone(), options).await)
     }
 
-    fn keep(&self, index: usize, result: Result<Reference, AcquireError>) -> Result<(), Refused> {
+    fn put(&self, index: usize, result: Result<Reference, AcquireError>) -> Result<(), Refused> {
         self.locks.put(index, result.map_err(|error| Refused { index, error })?);
         Ok(())
     }

@@ -1,12 +1,12 @@
 //! A lock's default limit, which applies if no `max_hold` was chosen.
 //!
-//! **A default never overrides a choice.** A lock with a chosen `max_hold` is a *step* of the work
-//! around it, and extends that work's default limits:
+//! **A default never overrides a choice.** A lock with a chosen `max_hold` is an *extension* of the default
+//! limits of the work around it:
 //!
-//! - A step that may take longer than the whole default limit stops that limit's clock. The work keeps
-//!   the time that it had left, to continue after the step.
-//! - A shorter step that begins in time moves the limit to its own end. Later steps do not, so a loop
-//!   of short steps still ends.
+//! - An extension that is longer than the whole default limit stops that limit's clock. The work keeps the
+//!   time that it had left, to continue after the extension.
+//! - A shorter extension that begins in time moves the limit to its own end. Later ones do not, so a loop of
+//!   short inner calls still ends.
 
 use std::iter::once;
 use std::sync::Arc;
@@ -21,27 +21,27 @@ pub(super) enum Limit {
     #[default]
     None,
     Default(Defaults),
-    /// The lock is a step of the work under these locks.
-    Step(Vec<Arc<Hold>>),
+    /// The lock extends the default limits of these locks.
+    Extension(Vec<Arc<Hold>>),
 }
 
 pub(super) struct Defaults {
     whole: Countdown,
     /// A second limit, for the time after the work's call was dropped. It exists from the start, with a
-    /// stopped clock, so that it knows the steps that are running at the drop.
+    /// stopped clock, so that it knows the extensions that are running at the drop.
     grace: Option<Box<Countdown>>,
     is_dropped: bool,
 }
 
 struct Countdown {
     seconds: u32,
-    /// How many steps have stopped the clock.
+    /// How many extensions have stopped the clock.
     pauses: u32,
     paused_at: Moment,
-    /// When the limit ends without the extension by a short step, and with it, if the clock runs.
+    /// When the limit ends without a short extension, and with it, if the clock runs.
     due: Moment,
     ends: Moment,
-    /// When the lock is lost, even if a step that has stopped the clock never ends.
+    /// When the lock is lost, even if an extension that has stopped the clock never ends.
     lost_at: Moment,
 }
 
@@ -51,16 +51,16 @@ impl Countdown {
         Self { seconds, pauses, paused_at: now, due: end, ends: end, lost_at: end }
     }
 
-    fn is_exceeded_by(&self, step: Duration) -> bool {
-        step > Duration::from_secs(self.seconds.into())
+    fn is_exceeded_by(&self, length: Duration) -> bool {
+        length > Duration::from_secs(self.seconds.into())
     }
 
-    fn begin_step(&mut self, step: Duration, now: Moment) {
+    fn begin_extension(&mut self, length: Duration, now: Moment) {
         let (clock, mut pause) = (if self.pauses > 0 { self.paused_at } else { now }, Duration::ZERO);
-        if self.is_exceeded_by(step) {
-            (self.paused_at, self.pauses, pause) = (clock, self.pauses + 1, step);
+        if self.is_exceeded_by(length) {
+            (self.paused_at, self.pauses, pause) = (clock, self.pauses + 1, length);
         } else if clock < self.due {
-            self.ends = self.ends.max(clock + step);
+            self.ends = self.ends.max(clock + length);
         }
         self.lost_at = self.lost_at.max(now + pause + self.ends.since(clock));
     }
@@ -127,34 +127,36 @@ impl Hold {
         self.change_defaults(|defaults, _| defaults.grace = None);
     }
 
-    /// Makes this lock, whose `max_hold` is chosen, a step of the work under the locks `around` it.
-    pub(crate) fn begin_step(&self, around: Vec<Arc<Self>>) {
-        let step = self.length_of_step();
+    /// Makes this lock, whose `max_hold` is chosen, an extension of the locks `around` it.
+    pub(crate) fn begin_extension(&self, around: Vec<Arc<Self>>) {
+        let length = self.chosen_limit();
         for hold in &around {
-            hold.change_defaults(|defaults, now| defaults.each().for_each(|it| it.begin_step(step, now)));
+            hold.change_defaults(|defaults, now| {
+                defaults.each().for_each(|it| it.begin_extension(length, now))
+            });
         }
-        self.lock().usage.limit = Limit::Step(around);
+        self.lock().usage.limit = Limit::Extension(around);
     }
 
     /// Called when the lock's last reference is dropped, or when the work around it no longer waits for it.
-    pub(crate) fn end_step(&self) {
+    pub(crate) fn end_extension(&self) {
         let around = match &mut self.lock().usage.limit {
-            Limit::Step(around) => std::mem::take(around),
+            Limit::Extension(around) => std::mem::take(around),
             _ => return,
         };
-        let step = self.length_of_step();
+        let length = self.chosen_limit();
         for hold in around {
             hold.change_defaults(|defaults, now| {
-                defaults.each().filter(|it| it.is_exceeded_by(step)).for_each(|it| it.end_pause(now));
+                defaults.each().filter(|it| it.is_exceeded_by(length)).for_each(|it| it.end_pause(now));
             });
         }
     }
 
-    fn length_of_step(&self) -> Duration {
+    fn chosen_limit(&self) -> Duration {
         self.context().settings.max_hold().unwrap_or(Duration::MAX)
     }
 
-    /// Lets `max_hold` end within `time`, whatever the settings say. No step extends it afterwards.
+    /// Lets `max_hold` end within `time`, whatever the settings say. Nothing extends it afterwards.
     pub(crate) fn limit_to(self: &Arc<Self>, time: Duration) {
         if let limit @ Limit::Default(_) = &mut self.lock().usage.limit {
             *limit = Limit::None;

@@ -129,10 +129,10 @@ impl Reference {
             return Ok(None);
         }
         let (is_marked, has_runs) = (uses.cut_by.is_some(), uses.runs > 0);
-        let is_step = matches!(uses.limit, Limit::Step(_));
+        let is_extension = matches!(uses.limit, Limit::Extension(_));
         drop(state);
-        if is_step {
-            hold.end_step();
+        if is_extension {
+            hold.end_extension();
         }
         let is_cut = (role == Role::Handle && hold.mark_if_runtime_is_ending()) || is_marked;
         let now = hold.now();

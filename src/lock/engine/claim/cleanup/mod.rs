@@ -23,7 +23,7 @@ use crate::clock::Moment;
 use crate::key::LockKey;
 use crate::lock::engine::Engine;
 use crate::lock::engine::outage::MeteredStore;
-use crate::lock::engine::table::{Abandoned, AcquireOptions, ClaimId, Presence, TokenState, Traces};
+use crate::lock::engine::table::{AcquireOptions, ClaimId, Leftover, Presence, TokenState, Traces};
 use crate::store::{Owned, Release, StoreError};
 use crate::telemetry::LockMetrics;
 
@@ -43,7 +43,7 @@ pub(super) struct Cleanup {
     wants_any_place: bool,
     /// The time until which the lock must stay held after its work ends, for example to mark a job
     /// as finished. See [`give_back`].
-    kept_until: Option<Moment>,
+    cooldown_end: Option<Moment>,
     ttl: Duration,
     command_timeout: Duration,
     /// Whether a release has already removed the token. Prevents the metrics from counting the
@@ -58,9 +58,9 @@ impl Cleanup {
     pub(super) fn new(
         engine: &Arc<Engine>,
         metrics: &LockMetrics,
-        Abandoned { id, token_state, wants_any_place }: Abandoned,
+        Leftover { id, token_state, wants_any_place }: Leftover,
         options: &AcquireOptions,
-        kept_until: Option<Moment>,
+        cooldown_end: Option<Moment>,
     ) -> Self {
         token_state.ensure_task(|| engine.shutdown.tasks.token());
         Self {
@@ -73,7 +73,7 @@ impl Cleanup {
             id,
             token_state,
             wants_any_place,
-            kept_until,
+            cooldown_end,
             ttl: options.ttl,
             command_timeout: options.command_timeout,
             was_removed: AtomicBool::new(false),
@@ -122,7 +122,7 @@ impl Cleanup {
         // Record the result in the metrics, unless `count_removal` has already done so. Also skip
         // tokens that were only in the store's wait queue: they never held the lock, so their
         // cleanup must not be reported as a failed release.
-        let had_lock = traces.may_hold_lock() || self.kept_until.is_some();
+        let had_lock = traces.may_hold_lock() || self.cooldown_end.is_some();
         if had_lock && !self.was_removed.load(Ordering::Relaxed) {
             self.metrics.cleaned_up(self.key(), &result.map(|()| Release::Missing));
         }
@@ -144,20 +144,20 @@ impl Drop for Cleanup {
     }
 }
 
-/// Returns the time remaining until `kept_until`, or `None` if the lock can be released now.
-fn rest(kept_until: Option<Moment>, now: Moment) -> Option<Duration> {
-    kept_until.map(|until| until.since(now)).filter(|rest| *rest >= SHORTEST_REST)
+/// Returns the time remaining until `cooldown_end`, or `None` if the lock can be released now.
+fn rest(cooldown_end: Option<Moment>, now: Moment) -> Option<Duration> {
+    cooldown_end.map(|until| until.since(now)).filter(|rest| *rest >= SHORTEST_REST)
 }
 
-/// Releases a lock, or keeps it held until `kept_until` if that time is in the future. A kept lock
-/// gets a new token, so that a delayed renewal or release with the old token cannot end it early.
+/// Releases a lock, or leaves it held until `cooldown_end` if that time is in the future. A cooldown
+/// has a new token, so that a delayed renewal or release with the old token cannot end it early.
 pub(crate) async fn give_back(
     store: &dyn MeteredStore,
     owned: Owned<'_>,
-    kept_until: Option<Moment>,
+    cooldown_end: Option<Moment>,
     now: Moment,
 ) -> Result<Release, StoreError> {
-    let Some(rest) = rest(kept_until, now) else { return store.release(owned).await };
+    let Some(rest) = rest(cooldown_end, now) else { return store.release(owned).await };
     // The lock must stay held, so do not offer it to a waiting process.
     let owned = Owned { pass_on: None, ..owned };
     Box::pin(async move { store.hand_over(owned, &owned.token.finished(), rest).await }).await

@@ -67,10 +67,10 @@ impl<'a> Pass<'a> {
         if traces.may_arrive || traces.is_in_flight {
             give_up = give_up.max(started + cleanup.ttl);
         }
-        if let Some(until) = cleanup.kept_until {
+        if let Some(until) = cleanup.cooldown_end {
             give_up = give_up.max(until.min(started + LONGEST_OUTAGE));
         }
-        let is_stored = traces.is_stored() || cleanup.kept_until.is_some();
+        let is_stored = traces.is_stored() || cleanup.cooldown_end.is_some();
         let stored = is_stored.then(|| cleanup.engine.background.backlog().count_stored_token());
         Self { cleanup, store, traces, give_up, stored }
     }
@@ -129,8 +129,8 @@ impl<'a> Pass<'a> {
     async fn remove_from_all(&self, semaphore: &LockKey) -> Result<(), StoreError> {
         // A place that must stay held gets its new token first, or the release would free it.
         let held = self.cleanup.key();
-        if let Some(until) = self.cleanup.kept_until
-            && let Err(error) = self.release(self.owned(held), Some(until)).await
+        if let Some(until) = self.cleanup.cooldown_end
+            && let Err(error) = self.retry_give_back(self.owned(held), Some(until)).await
         {
             let mut others = semaphore.places();
             others.retain(|place| place != held);
@@ -149,14 +149,13 @@ impl<'a> Pass<'a> {
             // Remove the previous holder's (the giver's) token first. Its handover command got no
             // reply, and could still arrive and write our token. Once the giver's token is gone,
             // that command can no longer succeed.
-            self.release(Owned { token: &giver.token, ..owned }, None).await?;
+            self.retry_give_back(Owned { token: &giver.token, ..owned }, None).await?;
         }
-        // Keep the lock held until `kept_until`, for example to mark a job as finished. Despite its
-        // name, this `release` call replaces our token with a new one that expires at that time.
-        // The releases below match only the old token, so they leave the lock in place. For a
-        // semaphore, only the place that the work held is kept.
-        if let Some(until) = self.cleanup.kept_until.filter(|_| place == self.cleanup.key()) {
-            self.release(owned, Some(until)).await?;
+        // A cooldown replaces our token with one that expires at its end. The releases below match only the
+        // old token, so they leave the lock in place. For a semaphore, only the place that the work held has
+        // the cooldown.
+        if let Some(until) = self.cleanup.cooldown_end.filter(|_| place == self.cleanup.key()) {
+            self.retry_give_back(owned, Some(until)).await?;
             return self.remove_token(owned, Token::Replaced).await;
         }
         self.remove_token(owned, Token::MayBeStored).await
@@ -170,7 +169,7 @@ impl<'a> Pass<'a> {
             is_gone = is_gone || is_outlasted;
         }
         let has_traces = self.traces.may_hold_lock() || self.traces.is_queued;
-        if is_gone || !has_traces { Ok(()) } else { self.release(owned, None).await }
+        if is_gone || !has_traces { Ok(()) } else { self.retry_give_back(owned, None).await }
     }
 
     /// Waits until no delayed acquire command can reach the store any more. Returns `true` if the
@@ -220,7 +219,7 @@ impl<'a> Pass<'a> {
     async fn repeat_release(&self, owned: Owned<'_>) -> Result<(), StoreError> {
         let mut first_answer = None;
         loop {
-            self.release(owned, None).await?;
+            self.retry_give_back(owned, None).await?;
             // The token is gone for now, so let the next request for the key proceed. Keep sending
             // releases in case a delayed acquire command writes the token again.
             self.cleanup.report(Presence::AwaitingExpiry);
@@ -236,11 +235,15 @@ impl<'a> Pass<'a> {
     }
 
     /// Retries [`give_back`] until it succeeds, the error is permanent, or the cleanup gives up.
-    async fn release(&self, owned: Owned<'_>, kept_until: Option<Moment>) -> Result<(), StoreError> {
+    async fn retry_give_back(
+        &self,
+        owned: Owned<'_>,
+        cooldown_end: Option<Moment>,
+    ) -> Result<(), StoreError> {
         let mut backoff = Backoff::new(FIRST_RETRY, LAST_RETRY, self.cleanup.token_state.token.seed());
         loop {
-            let result = match give_back(self.store, owned, kept_until, self.cleanup.now()).await {
-                Ok(Release::Missing) => self.keep_after_expiry(owned, kept_until).await,
+            let result = match give_back(self.store, owned, cooldown_end, self.cleanup.now()).await {
+                Ok(Release::Missing) => self.restore_cooldown(owned, cooldown_end).await,
                 result => result,
             };
             if let Err(error) = &result
@@ -269,12 +272,12 @@ impl<'a> Pass<'a> {
 
     /// Reacquires a finished job's lock if it expired during an outage, so that the job does not
     /// run twice.
-    async fn keep_after_expiry(
+    async fn restore_cooldown(
         &self,
         owned: Owned<'_>,
-        kept_until: Option<Moment>,
+        cooldown_end: Option<Moment>,
     ) -> Result<Release, StoreError> {
-        if let Some(rest) = rest(kept_until, self.cleanup.now()) {
+        if let Some(rest) = rest(cooldown_end, self.cleanup.now()) {
             let finished = owned.token.finished();
             let unanswered = Unanswered::new();
             self.store.acquire(Attempt::new(owned.key, &finished, rest, owned.timeout, &unanswered)).await?;
@@ -315,7 +318,7 @@ impl<'a> Pass<'a> {
     /// Whether this cleanup should stop retrying, which normally happens at the `give_up` deadline.
     ///
     /// Cleanups stop early if thousands of them are stuck on a dead cluster node, delaying those
-    /// for healthy nodes. Cleanups whose token was probably never stored are abandoned first, and
+    /// for healthy nodes. Cleanups whose token was probably never stored give up first, and
     /// the others only if the backlog is still too large. If the whole store is down, there are no
     /// healthy nodes to make room for, so no cleanup stops early.
     fn gives_up(&self) -> bool {
