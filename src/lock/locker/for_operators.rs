@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::Locker;
 use crate::key::LockKey;
-use crate::lock::engine::{HeldSnapshot, LockContext, Observer, WaitingSnapshot};
+use crate::lock::engine::{HeldSnapshot, Observer, WaitingSnapshot};
 use crate::lock::work::Hold;
 use crate::store::{Owned, OwnerToken, Ownership, Release, StoreError};
 use crate::telemetry::HotKeyCount;
@@ -34,15 +34,14 @@ impl Locker {
     }
 
     async fn release_place(&self, key: &LockKey, token: &OwnerToken) -> Result<Release, StoreError> {
-        let LockContext { engine, settings, .. } = &*self.context;
+        let (store, timeout) = (&self.context.engine.store, self.settings().command_timeout());
         let mut result = Release::Missing;
         for place in key.places() {
-            let timeout = settings.command_timeout();
-            let holder = engine.store.holder(&place, timeout).await?;
+            let holder = self.read(&place).await?;
             // `Released` can be wrong, so check it against the holder read above. A store that had
             // to resend the command assumes that its first attempt removed the lock, even if
             // `token` never held that lock.
-            let release = match (engine.store.release(Owned::new(&place, token, timeout)).await?, holder) {
+            let release = match (store.release(Owned::new(&place, token, timeout)).await?, holder) {
                 (Release::Released, None) => Release::Missing,
                 (Release::Released, Some(holder)) if holder.token() != Some(token) => Release::NotOwned,
                 (release, _) => release,

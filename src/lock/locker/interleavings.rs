@@ -55,8 +55,8 @@ impl Process {
         let mut parked = Parked::new(work.scope().loss_signal());
         let has_ended = (0..2).all(|_| {
             parked.park();
-            let poll = |_: &mut Context<'_>| assert!(self.is_token_stored(), "removed under a stream");
-            chance(0.9) && parked.resume(&mut Context::from_waker(Waker::noop()), poll).is_ok()
+            let poll = |()| assert!(self.is_token_stored(), "removed under a stream");
+            chance(0.9) && parked.resume(&mut Context::from_waker(Waker::noop())).map(poll).is_ok()
         });
         if has_ended {
             work.end();

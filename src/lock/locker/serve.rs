@@ -102,12 +102,11 @@ impl Locker {
             () = &mut server => {}
         }
         drop(is_serving);
-        self.context.engine.shutdown.signalled.cancel();
-        let clock = &self.context.engine.clock;
-        let signalled = clock.now();
+        self.stop_requested().cancel();
+        let signalled = self.now();
         let tenth = limit / 10;
         let _ = timeout(tenth, &mut server).await;
-        let rest = limit.saturating_sub(clock.now().since(signalled));
+        let rest = limit.saturating_sub(self.now().since(signalled));
         // Keep polling the server during the drain, because some servers run their handlers inside
         // their own future instead of spawning them. On timeout, drop the server, which releases
         // any locks that those handlers still hold.

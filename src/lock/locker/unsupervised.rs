@@ -26,6 +26,6 @@ impl Locker {
     /// The future can be dropped at any time. If the store has already granted the lock, the lock
     /// is released in the background.
     pub async fn acquire_unsupervised(&self, key: &LockKey) -> Result<LockGuard, AcquireError> {
-        self.run_call(key, self.context.options(self.settings().max_wait())).await.map(LockGuard::new)
+        self.run_call(key, self.waiting(self.settings().max_wait())).await.map(LockGuard::new)
     }
 }

@@ -197,7 +197,7 @@ impl Locker {
     pub(super) fn call_options(&self) -> AcquireOptions {
         match self.settings().max_wait() {
             Duration::ZERO if self.context.is_no_wait => self.skipping(Duration::ZERO),
-            max_wait => self.context.options(max_wait),
+            max_wait => self.waiting(max_wait),
         }
     }
 

@@ -28,7 +28,7 @@ impl Scope {
         for hold in acquired {
             if settings.is_max_hold_chosen() {
                 hold.begin_extension(self.locks_of_callers().cloned().collect());
-            } else if let Some(length) = self.rules.limit {
+            } else if let Some(length) = self.kind.rules().limit {
                 hold.begin_limit(length, self.has_grace().then(|| settings.ttl().max(SHORTEST_GRACE)));
             }
         }
@@ -36,7 +36,7 @@ impl Scope {
 
     /// Whether the work gets only a short time after its call was dropped.
     fn has_grace(&self) -> bool {
-        let blocks_others = match self.rules.after_drop {
+        let blocks_others = match self.kind.rules().after_drop {
             AfterDrop::SameLimit => false,
             AfterDrop::Grace => true,
             AfterDrop::GraceIfNested => self.locks_of_callers().next().is_some(),

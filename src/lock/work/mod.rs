@@ -39,7 +39,7 @@ pub use self::held_locks::HeldLocks;
 pub(crate) use self::hold::{Cause, Hold, Locks, Parked, Reference, Uses};
 use self::hold::{LossSignal, OneThread};
 use self::limit::Grace;
-use self::rules::{Around, IfDropped, Rules};
+use self::rules::{Around, IfDropped};
 pub(crate) use self::rules::{Effect, WorkKind};
 pub(crate) use self::scope::Scope;
 use crate::error::{LockError, LostReason};
@@ -88,16 +88,13 @@ impl OwnTask {
 impl<T> Work<T> {
     /// Creates work of the kind of its scope.
     pub(crate) fn new(scope: Arc<Scope>, inner: T) -> Self {
-        Self::with_rules(scope.rules, scope, Effect::MayWrite, inner)
+        Self::declared(scope.kind, scope, Effect::MayWrite, inner)
     }
 
     /// Creates work whose caller knows whether it may write. Its `kind` can differ from that of its scope.
     pub(crate) fn declared(kind: WorkKind, scope: Arc<Scope>, effect: Effect, inner: T) -> Self {
-        Self::with_rules(kind.rules(), scope, effect, inner)
-    }
-
-    fn with_rules(rules: Rules, scope: Arc<Scope>, declared: Effect, inner: T) -> Self {
-        let effect = if declared == Effect::Harmless { declared } else { rules.effect };
+        let rules = kind.rules();
+        let effect = if effect == Effect::Harmless { effect } else { rules.effect };
         scope.is_harmless.store(effect == Effect::Harmless, Ordering::Relaxed);
         let if_dropped = match rules.if_dropped {
             IfDropped::FinishWrites if effect == Effect::Harmless => IfDropped::Cut(Cause::Dropped),
@@ -210,7 +207,7 @@ impl<T> Work<T> {
     fn detach(&mut self, finish: Finish<T>, runtime: &Handle, span: Span) {
         let scope = &self.scope;
         scope.is_detached.store(true, Ordering::Relaxed);
-        if scope.rules.around == Around::OnlyCallers {
+        if scope.kind.rules().around == Around::OnlyCallers {
             scope.holds.iter().for_each(|hold| hold.end_extension());
         }
         let (grace, _counted) = (Grace::start(scope), Some(scope.context.detached.token()));

@@ -37,7 +37,7 @@ pub(crate) enum WorkKind {
 }
 
 impl WorkKind {
-    #[inline]
+    #[inline(always)] // each caller needs one or two columns
     #[rustfmt::skip]
     pub(super) fn rules(self) -> Rules {
         use {AfterDrop::*, Around::*, Effect::*, IfDropped::*};
@@ -66,7 +66,6 @@ impl WorkKind {
     }
 }
 
-#[derive(Clone, Copy)]
 pub(super) struct Rules {
     pub(super) if_dropped: IfDropped,
     /// The `max_hold` if none is chosen. Without one, work that hangs would keep its key forever.
@@ -93,7 +92,6 @@ pub(super) enum IfDropped {
 }
 
 /// The default limit of work that runs on after its caller has left.
-#[derive(Clone, Copy)]
 pub(super) enum AfterDrop {
     SameLimit,
     /// One TTL, and at least 30 s, because other callers wait for the work.

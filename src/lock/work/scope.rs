@@ -11,7 +11,7 @@ use tokio::task;
 use tracing::Span;
 
 use super::hold::{Cause, Hold, LossSignal, Reference};
-use super::rules::{Around, Rules, WorkKind};
+use super::rules::{Around, WorkKind};
 use crate::error::LostReason;
 use crate::lock::engine::LockContext;
 use crate::lock::settings::LockSettings;
@@ -27,7 +27,7 @@ tokio::task_local! {
 pub(crate) struct Scope {
     pub(super) context: Arc<LockContext>,
     pub(super) holds: SmallVec<Arc<Hold>, 1>,
-    pub(super) rules: Rules,
+    pub(super) kind: WorkKind,
     /// The scope of the work that has called this work.
     outer: Option<Arc<Self>>,
     /// Whether a request that a server's task runs has started the work.
@@ -50,27 +50,19 @@ impl Scope {
         holds: impl IntoIterator<Item = &'a Arc<Hold>>,
         kind: WorkKind,
     ) -> Self {
-        Self::with_rules(context, holds, kind.rules())
-    }
-
-    fn with_rules<'a>(
-        context: &Arc<LockContext>,
-        holds: impl IntoIterator<Item = &'a Arc<Hold>>,
-        rules: Rules,
-    ) -> Self {
         let mut own = SmallVec::new();
         // Pushing takes fewer CPU instructions than `collect` in the common case of a single lock.
         for hold in holds {
             own.push(Arc::clone(hold));
         }
         let outer = CURRENT.try_with(Arc::clone).ok();
-        let is_served = rules.is_served && task::try_id().is_some();
+        let is_served = kind.rules().is_served && task::try_id().is_some();
         Self {
             context: Arc::clone(context),
             holds: own,
-            rules,
+            kind,
             is_in_server: is_served || outer.as_ref().is_some_and(|outer| outer.is_in_server),
-            outer: outer.filter(|_| rules.around != Around::Ignored),
+            outer: outer.filter(|_| kind.rules().around != Around::Ignored),
             is_harmless: AtomicBool::new(false),
             is_detached: AtomicBool::new(false),
             has_term_ended: AtomicBool::new(false),
@@ -83,7 +75,7 @@ impl Scope {
     /// spawned task, which has no scope.
     pub(crate) fn inside<'a>(self, holds: impl Iterator<Item = &'a Arc<Hold>>) -> Self {
         let is_known = |hold: &Arc<Hold>| self.all_holds().any(|known| Arc::ptr_eq(known, hold));
-        let outer = Self::with_rules(&self.context, holds.filter(|hold| !is_known(hold)), self.rules);
+        let outer = Self::new(&self.context, holds.filter(|hold| !is_known(hold)), self.kind);
         if outer.holds.is_empty() { self } else { Self { outer: Some(Arc::new(outer)), ..self } }
     }
 
@@ -118,12 +110,14 @@ impl Scope {
 
     /// This scope, and then those whose locks the work keeps, and with which it is cut.
     fn chain(&self) -> impl Iterator<Item = &Self> {
-        successors(Some(self), |scope| scope.outer.as_deref().filter(|_| scope.rules.around == Around::Kept))
+        successors(Some(self), |scope| {
+            scope.outer.as_deref().filter(|_| scope.kind.rules().around == Around::Kept)
+        })
     }
 
     /// Like [`chain`](Self::chain), but goes on to the callers of independent work while they await it.
     pub(super) fn with_callers(&self) -> impl Iterator<Item = &Self> {
-        let is_linked = |scope: &Self| scope.rules.around == Around::Kept || !scope.is_detached();
+        let is_linked = |scope: &Self| scope.kind.rules().around == Around::Kept || !scope.is_detached();
         successors(Some(self), move |scope| scope.outer.as_deref().filter(|_| is_linked(scope)))
     }
 
@@ -142,7 +136,8 @@ impl Scope {
 
     /// The first own lock whose loss stops the work.
     pub(super) fn own_loss(&self) -> Option<(&Hold, LostReason)> {
-        let mut stopping = self.holds.iter().filter(|hold| self.rules.ends_with_lock || hold.stops_on_loss());
+        let mut stopping =
+            self.holds.iter().filter(|hold| self.kind.rules().ends_with_lock || hold.stops_on_loss());
         stopping.find_map(|hold| Some((&**hold, hold.lost_reason()?)))
     }
 
@@ -206,7 +201,7 @@ pub(super) fn before_drop_of(lock: &mut Reference) {
         }
         // Work such as `held.run(async { …; guard.release().await })` would otherwise be stopped, and
         // reported as failed, by its own release.
-        if scope.with_callers().any(|scope| scope.rules.ends_with_lock && scope.has(lock.hold())) {
+        if scope.with_callers().any(|scope| scope.kind.rules().ends_with_lock && scope.has(lock.hold())) {
             lock.leave_to_runs();
         }
     });

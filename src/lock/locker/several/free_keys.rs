@@ -31,7 +31,8 @@ impl Several<'_> {
             && !self.locker.context.engine.table.has(&first.prefixed)
         {
             let keys = self.keys[acquired..].iter().take(BATCH).map(|key| &key.prefixed);
-            let batch = Tried::batch(self.locker, keys, AcquireOptions { since: self.now(), ..self.options });
+            let batch =
+                Tried::batch(self.locker, keys, AcquireOptions { since: self.locker.now(), ..self.options });
             let start = acquired;
             // A key that may not be tried now, as in its fairness pause, is acquired alone. The next
             // keys can still form a batch.

@@ -31,7 +31,6 @@ use tokio::time::timeout;
 use super::Locker;
 use super::acquire::acquire_among_several;
 use super::provisional::ProvisionalLocks;
-use crate::clock::Moment;
 use crate::error::AcquireError;
 use crate::key::LockKey;
 use crate::lock::engine::{AcquireOptions, IfHeld, LongWait};
@@ -80,9 +79,7 @@ pub(super) async fn acquire_all(
     keys: &[LockKey],
     mut options: AcquireOptions,
 ) -> Result<Locks, AcquireError> {
-    let context = &locker.context;
-    let mut keys: Vec<_> =
-        keys.iter().map(|given| Key { prefixed: context.prefixed(given), given }).collect();
+    let mut keys: Vec<_> = keys.iter().map(|given| Key { prefixed: locker.prefixed(given), given }).collect();
     // If the caller lists a key both with and without an `at_most` limit, lock only the plain key.
     // The plain key doubles as the semaphore's first place, so it satisfies both entries. Likewise,
     // the lower of two limits satisfies both.
@@ -119,7 +116,7 @@ pub(super) async fn acquire_all(
                 release(locks).await;
                 return Err(AcquireError::lost_before_work(reason));
             }
-            Err(interruption) => options.restart(interruption, context.engine.clock.now())?,
+            Err(interruption) => options.restart(interruption, locker.now())?,
         }
     }
 }
@@ -202,12 +199,8 @@ impl Several<'_> {
         self.acquire_each(&self.missing(|_| true), self.options).await
     }
 
-    fn now(&self) -> Moment {
-        self.locker.context.engine.clock.now()
-    }
-
     fn time_left(&self) -> Duration {
-        self.options.give_up.since(self.now())
+        self.options.give_up.since(self.locker.now())
     }
 
     fn has_time(&self) -> bool {
@@ -221,7 +214,7 @@ impl Several<'_> {
     }
 
     async fn acquire_one(&self, key: LockKey, options: AcquireOptions) -> Result<Reference, AcquireError> {
-        let options = AcquireOptions { since: self.now(), ..options };
+        let options = AcquireOptions { since: self.locker.now(), ..options };
         acquire_among_several(self.locker, key, options, self.wait).await
     }
 
@@ -274,7 +267,7 @@ impl Several<'_> {
         let batches_from = self.options.give_up.max(self.options.since + MIN_ONE_BY_ONE);
         let mut has_sent_batch = false;
         while let [first, ..] = *left {
-            let now = self.now();
+            let now = self.locker.now();
             if has_sent_batch && now >= batches_from + self.locker.settings().command_timeout() {
                 let message = "max_wait passed before all keys of the request could be locked: raise max_wait, \
                      or lock fewer keys";

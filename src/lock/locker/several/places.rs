@@ -16,7 +16,7 @@ use tokio::time::sleep;
 use super::{Refused, Several, may_pass, release};
 use crate::error::LockError;
 use crate::key::LockKey;
-use crate::lock::engine::{LockContext, STEP_EVERY};
+use crate::lock::engine::STEP_EVERY;
 use crate::lock::work::HeldLock;
 
 /// The place number used for the *gate*: an extra lock that lets only one call at a time wait for
@@ -134,7 +134,7 @@ impl Several<'_> {
 
     /// Whether a request in any process may be waiting for the semaphore `key`.
     async fn has_waiters(&self, key: &LockKey) -> bool {
-        let LockContext { engine, settings, .. } = &*self.locker.context;
+        let engine = &self.locker.context.engine;
         if engine.table.has_waiter_for_limit(key) {
             return true;
         }
@@ -142,9 +142,7 @@ impl Several<'_> {
         // so it is enough to check whether that key exists.
         let queue = key.with_queue(|name| LockKey::stored(name.to_vec()));
         match queue.filter(|_| engine.store.has_queue()) {
-            Some(queue) => {
-                matches!(engine.store.holder(&queue, settings.command_timeout()).await, Ok(Some(_)))
-            }
+            Some(queue) => matches!(self.locker.read(&queue).await, Ok(Some(_))),
             None => false,
         }
     }

@@ -52,21 +52,14 @@ impl Parked {
         Self { loss, is_parked: false }
     }
 
-    /// Calls `work`, or returns the loss reason if one of the stream's locks has been lost. The
-    /// stream then counts as running, until the caller parks it again.
-    pub(crate) fn resume<T>(
-        &mut self,
-        cx: &mut Context<'_>,
-        work: impl FnOnce(&mut Context<'_>) -> T,
-    ) -> Result<T, LostReason> {
+    /// Fails if one of the stream's locks has been lost. Otherwise the stream may be polled, and counts as
+    /// running until the caller parks it again.
+    pub(crate) fn resume(&mut self, cx: &mut Context<'_>) -> Result<(), LostReason> {
         // Mark the stream as running before checking for a loss, because a shutdown can call
         // `Hold::stop` concurrently. This order guarantees that either the stream sees the loss and
         // does no work, or `Hold::stop` sees a running stream and leaves the token in place.
         self.set(false);
-        if let Poll::Ready(reason) = self.loss.poll(cx) {
-            return Err(reason);
-        }
-        Ok(work(cx))
+        if let Poll::Ready(reason) = self.loss.poll(cx) { Err(reason) } else { Ok(()) }
     }
 
     pub(crate) fn park(&mut self) {
