@@ -12,6 +12,8 @@
 //! | [`leader`] | the instance waits until the lock is free, and tries again |
 //! | [`single_flight`] | the caller waits until the lock is free, and checks the cache before trying again |
 //!
+//! [`shared`] has the state that the jobs of one locker share.
+//!
 //! Because there is no queue, all waiting instances wake up together and `max_waiters` does not
 //! apply. Leader election records no wait or hold times, because both can last for days.
 

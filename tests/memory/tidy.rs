@@ -11,11 +11,11 @@ const LEVELS: [&[&str]; 6] = [
     &["telemetry"],
     &["error"],
     &["store"],
-    &["key", "clock", "log", "sync"],
+    &["key", "clock", "log", "sync", "average"],
 ];
 
 /// Text, and the only places that may contain it outside of comments. The lints and `clippy.toml` forbid more.
-const ONLY_IN: [(&[&str], &[&str]); 11] = [
+const ONLY_IN: [(&[&str], &[&str]); 14] = [
     (&["redis::", "bb8"], &["store/redis/", "store/mod.rs"]),
     (&["RedisStore"], &["store/redis/", "store/mod.rs"]),
     (&["MemoryStore"], &["store/memory.rs", "store/mod.rs", "lock/locker/interleavings.rs"]),
@@ -30,15 +30,27 @@ const ONLY_IN: [(&[&str], &[&str]); 11] = [
     (
         &["JoinSet", ".spawn("],
         &[
-            "lock/background/",
-            "lock/hold/expiry.rs",
-            "lock/hold/idle_runtime.rs",
+            "lock/engine/background/",
+            "lock/work/hold/expiry.rs",
+            "lock/work/hold/idle_runtime.rs",
             "lock/work/mod.rs",
             "http/body/discard.rs",
             "http/body/read_ahead.rs",
             "log.rs",
             "store/redis/connection/transport/task.rs",
             "telemetry/prometheus.rs",
+        ],
+    ),
+    (&["Engine", ".engine", "LockContext", "Lease"], &["lock/"]),
+    (&[".table", "engine.store", "token_state"], &["lock/engine/", "lock/locker/"]),
+    // What ends a lease, and so can remove its token.
+    (
+        &["begin_release(", "end_lost(", ".expire("],
+        &[
+            "lock/engine/lease/",
+            "lock/work/hold/reference.rs",
+            "lock/work/hold/parked.rs",
+            "lock/work/hold/expiry.rs",
         ],
     ),
     (&["SystemTime", ".elapsed("], &["clock.rs"]),
@@ -55,7 +67,7 @@ fn broken_rules(path: &str, text: &str) -> Vec<String> {
     assert!(level(own).is_some(), "src/{path}: add {own} to LEVELS");
     let is_allowed = |line: &&str| {
         let mut imports =
-            line.split("crate::").skip(1).map(|import| import.split([':', ';']).next().unwrap());
+            line.split("crate::").skip(1).map(|import| import.split([':', ';', ')']).next().unwrap());
         imports.all(|module| module == own || level(module) > level(own))
             && ONLY_IN.iter().all(|(texts, places)| {
                 places.iter().any(|place| path.starts_with(place))
@@ -91,7 +103,9 @@ fn modules_import_only_lower_layers_and_use_restricted_crates_only_where_allowed
     assert!(broken.is_empty(), "{}", broken.join("\n"));
 }
 
-/// The parts of `store/redis`. Each imports only from those after it.
+// The parts of `lock`, `lock/engine` and `store/redis`. Each imports only from those after it.
+const LOCK: [&str; 5] = ["locker", "work", "engine", "settings", "backoff"];
+const ENGINE: [&str; 5] = ["lease", "claim", "table", "background", "outage"];
 const REDIS: [&str; 15] = [
     "builder",
     "url",
@@ -202,16 +216,19 @@ fn cycles(files: &[(String, String)]) -> Vec<String> {
 }
 
 #[test]
-fn only_import_cycle_is_between_the_engine_hold_and_claim_modules() {
-    // The engine has the table of all holds, and each hold and its claim have the engine.
-    let cycle = [
-        "lock/claim -> lock/engine",
-        "lock/claim -> lock/hold",
-        "lock/engine -> lock/hold",
-        "lock/hold -> lock/claim",
-        "lock/hold -> lock/engine",
-    ];
-    assert_eq!(cycles(&sources("")), cycle);
+fn modules_form_no_import_cycle() {
+    assert_eq!(cycles(&sources("")), [""; 0]);
+}
+
+#[test]
+fn only_the_table_of_rules_decides_by_the_kind_of_work() {
+    let files = sources("");
+    let others = files.iter().filter(|(path, _)| path != "lock/work/rules.rs");
+    for (path, line) in others.flat_map(|(path, text)| text.lines().map(move |line| (path, line))) {
+        let Some((before, after)) = line.split_once("WorkKind::") else { continue };
+        let is_pattern = before.contains("matches!") || before.ends_with("let ") || after.contains("=>");
+        assert!(!is_pattern, "{path}: {line}");
+    }
 }
 
 #[test]
@@ -229,13 +246,19 @@ fn import_check_detects_a_cycle_through_a_re_export() {
 }
 
 #[test]
-fn redis_client_modules_import_only_lower_layers() {
+fn parts_of_the_lock_its_engine_and_the_redis_client_import_only_lower_layers() {
     let imports = imports(&sources(""));
-    let inside: Vec<_> = imports.iter().filter(|(from, _)| from.len() == 3 && from[1] == "redis").collect();
-    assert!(inside.len() > REDIS.len());
-    let level = |module: &Module| REDIS.iter().position(|part| *part == module[2]).expect("a part in REDIS");
-    for (from, to) in inside {
-        assert!(level(from) < level(to), "{from:?} imports {to:?}");
+    for (folder, parts) in [("lock", &LOCK[..]), ("lock/engine", &ENGINE), ("store/redis", &REDIS)] {
+        let is_inside = |module: &Module| module[..module.len() - 1].join("/") == folder;
+        let inside: Vec<_> = imports.iter().filter(|(from, _)| is_inside(from)).collect();
+        assert!(inside.len() > parts.len(), "{folder}");
+        let level = |module: &Module| {
+            let level = parts.iter().position(|part| *part == module[module.len() - 1]);
+            level.unwrap_or_else(|| panic!("add {module:?} to the parts of {folder}"))
+        };
+        for (from, to) in inside {
+            assert!(level(from) < level(to), "{from:?} imports {to:?}");
+        }
     }
 }
 
@@ -247,6 +270,8 @@ fn import_check_reports_lines_that_break_the_layering_rules() {
         ("telemetry/log.rs", "    let locker = crate::Locker::new(store);"),
         ("store/memory.rs", "use crate::{key, lock};"),
         ("lock/guard.rs", "use redis::Client;"),
+        ("jobs/leader.rs", "    self.context.engine.clock.now()"),
+        ("lock/work/run.rs", "    hold.end_lost(reason);"),
     ] {
         assert_eq!(broken_rules(path, line), [format!("{path}: {line}")]);
     }
