@@ -74,8 +74,8 @@ impl Connector {
     ) -> Result<Arc<Link>, StoreError> {
         let started = Clock::system().now();
         let (preferred, fallback) = self.greetings();
-        let start = |turns| {
-            let greeting = if turns < 2 { preferred } else { fallback };
+        let start = |rounds| {
+            let greeting = if rounds < 2 { preferred } else { fallback };
             self.negotiate(greeting, progress).inspect_err(|error| self.note_failure(error))
         };
         let conditions = || Conditions {
@@ -139,7 +139,7 @@ impl Connector {
 
     /// Returns two choices for the first commands on a connection: the preferred greeting, and a
     /// fallback without `HELLO`, which some proxies never answer. `open` switches to the fallback
-    /// from the second turn on. Connections that watch keys need `HELLO 3`, so for them both
+    /// from the second round on. Connections that watch keys need `HELLO 3`, so for them both
     /// choices are the same.
     fn greetings(&self) -> (Greeting, Greeting) {
         let first = match self.settings().map(|settings| settings.info.redis_settings().protocol()) {

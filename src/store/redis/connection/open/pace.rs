@@ -2,8 +2,8 @@
 //!
 //! A handshake costs a TLS server CPU time even if the client has given it up. If each reconnect
 //! had a timer of its own, a fleet could keep a server that is back from a stall too busy to reply
-//! in time, which starts more reconnects. The reconnects therefore take *turns*: one of them looks
-//! for a new master, and the others follow when a handshake has succeeded.
+//! in time, which starts more reconnects. The reconnects therefore share *rounds*: in each, one of
+//! them looks for a new master. The others follow when a handshake has succeeded.
 //!
 //! No reconnect waits for another one to act, because the other one's runtime may be blocked.
 
@@ -16,7 +16,7 @@ use tokio::time::sleep;
 
 use crate::clock::{Clock, Moment};
 
-/// The interval between turns.
+/// The interval between rounds.
 ///
 /// If the store has never connected, the interval doubles twice, to 1 s. Once it has connected, the
 /// interval is at least twice the duration of its fastest handshake.
@@ -26,27 +26,27 @@ const INTERVAL: Duration = Duration::from_millis(250);
 /// (see `timing.rs`). The interval is then many seconds long, and requests would have to borrow a
 /// connection for that time.
 const MAX_FOLLOW_UP_WAIT: Duration = Duration::from_secs(1);
-/// How long the other reconnects leave a turn to the one that is first in line.
+/// How long the other reconnects leave a round to the one that is first in line.
 const HEAD_START: Duration = Duration::from_millis(100);
 /// A server that answers late is overloaded, not silent, and more handshakes would keep it so. For
-/// this long after a late reply, turns are this far apart. A longer time would delay holders if that
+/// this long after a late reply, rounds are this far apart. A longer time would delay holders if that
 /// server goes silent and is replaced.
 const WHEN_SLOW: Duration = Duration::from_secs(1);
-/// How many handshakes that were started by a turn run at a time. `MAX_SPARE` has the resulting
+/// How many handshakes that were started in a round run at a time. `MAX_SPARE` has the resulting
 /// number of connections.
 const SLOTS: usize = 5;
 const SHORT_SLOT: usize = 0;
-/// How long there is no turn after a server reported its connection limit. A turn could cancel the
+/// How long there is no round after a server reported its connection limit. A round could cancel the
 /// handshake that has the last free connection, so this is as long as any slot keeps one.
 const PAUSE_WHEN_FULL: Duration = Duration::from_secs(2);
 
-/// The slot for the handshake of this `turn`. The handshake that is in that slot is cancelled.
+/// The slot for the handshake of this `round`. The handshake that is in that slot is cancelled.
 ///
-/// Odd turns share `SHORT_SLOT`, so their handshakes are kept for 0.5 s. Even turns rotate through
+/// Odd rounds share `SHORT_SLOT`, so their handshakes are kept for 0.5 s. Even rounds rotate through
 /// the other slots, so theirs are kept for 2 s. If a new master needs less than 2 s, a handshake that
 /// is kept long enough starts within 0.5 s, which is how long other processes delay their work.
-fn slot(turn: usize) -> usize {
-    if turn % 2 == 1 { SHORT_SLOT } else { 1 + turn / 2 % (SLOTS - 1) }
+fn slot(round: usize) -> usize {
+    if round % 2 == 1 { SHORT_SLOT } else { 1 + round / 2 % (SLOTS - 1) }
 }
 
 /// What a reconnect knows about its server and its own purpose. These can change while it waits.
@@ -71,11 +71,11 @@ pub(super) struct Pace {
 
 #[derive(Default)]
 struct State {
-    /// The running reconnects. The one that has waited longest for a turn comes first.
+    /// The running reconnects. The one that has waited longest for a round comes first.
     line: Vec<InLine>,
     joined: u64,
-    turns: usize,
-    last_turn_at: Moment,
+    rounds: usize,
+    last_round_at: Moment,
     paused_until: Moment,
     late_tls_reply_at: Option<Moment>,
     slots: [Slot; SLOTS],
@@ -111,8 +111,8 @@ impl Slot {
 
 /// The permission to start an extra handshake now.
 pub(super) struct Start {
-    /// How many turns the store has had since this reconnect began.
-    pub(super) turns: usize,
+    /// How many rounds the store has had since this reconnect began.
+    pub(super) rounds: usize,
     pub(super) began: Moment,
     /// Resolves when a newer handshake has taken the slot.
     pub(super) cancelled: oneshot::Receiver<()>,
@@ -122,7 +122,7 @@ pub(super) struct Start {
 pub(super) struct Reconnect {
     pace: Arc<Pace>,
     id: u64,
-    turns_before: usize,
+    rounds_before: usize,
     /// When this reconnect's newest handshake began.
     pub(super) newest: Moment,
     /// Like `newest`, but without the handshakes in `SHORT_SLOT`, which a slow master cannot complete.
@@ -146,7 +146,7 @@ impl Pace {
         }
     }
 
-    /// Adds a reconnect that starts its first handshake now. That handshake needs no turn.
+    /// Adds a reconnect that starts its first handshake now. That handshake needs no round.
     pub(super) fn join(self: &Arc<Self>) -> Reconnect {
         let mut state = self.state.lock();
         state.joined += 1;
@@ -155,7 +155,7 @@ impl Pace {
         Reconnect {
             pace: Arc::clone(self),
             id,
-            turns_before: state.turns,
+            rounds_before: state.rounds,
             newest: now,
             newest_kept: now,
             success: self.success.subscribe(),
@@ -186,9 +186,9 @@ impl Reconnect {
         for own in state.line.iter_mut().filter(|other| other.id == self.id) {
             own.checks_held_locks = conditions.checks_held_locks;
         }
-        let turns = state.turns - self.turns_before;
+        let rounds = state.rounds - self.rounds_before;
         let interval = match conditions.usual_handshake {
-            Duration::ZERO => INTERVAL * (1 << turns.min(2)),
+            Duration::ZERO => INTERVAL * (1 << rounds.min(2)),
             usual => INTERVAL.max(usual),
         };
 
@@ -200,10 +200,10 @@ impl Reconnect {
             // All reconnects that follow this success count as having started together. Otherwise the
             // fastest of them would make the others cancel handshakes that are about to succeed.
             (self.newest, self.newest_kept) = (now, success.ended);
-            return Ok(Start { turns, began: success.ended, cancelled: self.follow_up.take_over() });
+            return Ok(Start { rounds, began: success.ended, cancelled: self.follow_up.take_over() });
         }
 
-        let previous = state.last_turn_at.max(self.newest);
+        let previous = state.last_round_at.max(self.newest);
         let mut due = state.paused_until.max(previous + interval);
         if let Some(late_reply_at) = conditions.late_reply_at.max(state.late_tls_reply_at) {
             due = due.max(previous.min(late_reply_at) + WHEN_SLOW);
@@ -213,13 +213,13 @@ impl Reconnect {
         wait_until(if is_first { due } else { due + HEAD_START }, now)?;
 
         state.line.sort_by_key(|other| other.id == self.id);
-        state.turns += 1;
-        (state.last_turn_at, self.newest) = (now, now);
-        let slot = slot(state.turns);
+        state.rounds += 1;
+        (state.last_round_at, self.newest) = (now, now);
+        let slot = slot(state.rounds);
         if slot != SHORT_SLOT {
             self.newest_kept = now;
         }
-        Ok(Start { turns: turns + 1, began: now, cancelled: state.slots[slot].take_over() })
+        Ok(Start { rounds: rounds + 1, began: now, cancelled: state.slots[slot].take_over() })
     }
 
     /// Makes the other reconnects follow a handshake that `began` later than all of theirs.
@@ -232,12 +232,12 @@ impl Reconnect {
         });
     }
 
-    /// Pauses the turns of all reconnects, because the server has reported its connection limit.
+    /// Pauses the rounds of all reconnects, because the server has reported its connection limit.
     pub(super) fn server_is_full(&self, usual_handshake: Duration) {
         self.pace.state.lock().paused_until = self.pace.clock.now() + PAUSE_WHEN_FULL.max(usual_handshake);
     }
 
-    /// Whether an extra handshake of this reconnect is running, or one from any reconnect's turn.
+    /// Whether an extra handshake of this reconnect is running, or one from any round.
     pub(super) fn sees_extra_handshakes(&self) -> bool {
         self.follow_up.is_in_use() || self.pace.state.lock().slots.iter().any(Slot::is_in_use)
     }

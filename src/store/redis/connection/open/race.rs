@@ -19,7 +19,7 @@ use crate::store::{StoreError, StoreErrorKind};
 
 /// Starts handshakes until one of them succeeds or fails, and then cancels the others. The first
 /// handshake is not replaced, so it can be as slow as the caller's timeout allows. `handshake` gets
-/// the number of turns that `pace` has granted since this call, which is 0 at first.
+/// the number of rounds that `pace` has granted since this call, which is 0 at first.
 pub(super) async fn race<T, F: Future<Output = Result<T, StoreError>>>(
     handshake: impl Fn(usize) -> F,
     pace: &Arc<Pace>,
@@ -38,7 +38,7 @@ pub(super) async fn race<T, F: Future<Output = Result<T, StoreError>>>(
                 None => continue,
             },
             start = reconnect.next_start(&conditions) => {
-                extras.push(until_cancelled(handshake(start.turns), start));
+                extras.push(until_cancelled(handshake(start.rounds), start));
                 continue;
             }
         };

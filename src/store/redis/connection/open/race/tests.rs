@@ -27,7 +27,7 @@ fn nearby() -> Conditions {
 }
 
 async fn race_alone<T>(handshake: impl AsyncFn(usize) -> Result<T, StoreError>) -> Result<T, StoreError> {
-    race(|turns| handshake(turns), &Pace::new(Clock::tokio()), nearby).await
+    race(|rounds| handshake(rounds), &Pace::new(Clock::tokio()), nearby).await
 }
 
 fn refused(message: &str) -> StoreError {

@@ -133,7 +133,7 @@ async fn reconnect_on_a_blocked_runtime_delays_no_holder_and_others_by_100_ms() 
 
 /// A proxy that never answers `HELLO` keeps the reconnect of the watch running forever.
 #[tokio::test(start_paused = true)]
-async fn reconnect_that_never_succeeds_leaves_turns_to_the_others() {
+async fn reconnect_that_never_succeeds_leaves_rounds_to_the_others() {
     let store = Store::new(ms(3010), ms(0));
     let hopeless = race(|_| pending::<Result<(), StoreError>>(), &store.pace, nearby);
     tokio::select! {
@@ -193,7 +193,7 @@ async fn follower_that_finishes_first_does_not_cancel_the_handshake_of_another_f
     sleep(ms(1)).await;
     let began = faster.next_start(nearby).await.began;
     faster.succeeded(began);
-    let _turn = slower.next_start(nearby).await;
+    let _round = slower.next_start(nearby).await;
     assert!(following.cancelled.now_or_never().is_none());
 }
 
@@ -208,13 +208,14 @@ async fn success_is_not_followed_while_open_connections_get_late_replies() {
         winner.succeeded(winner.newest);
         let (since, late_reply_at) = (Instant::now(), is_late.then(|| clock.now()));
         let start = waiting.next_start(|| Conditions { late_reply_at, ..nearby() }).await;
-        assert_eq!((Instant::now() - since, start.turns), (ms(wait), usize::from(is_late)));
+        assert_eq!((Instant::now() - since, start.rounds), (ms(wait), usize::from(is_late)));
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn success_is_followed_within_1_s_and_turns_stay_a_usual_handshake_apart() {
-    for (usual, follows, turn) in [(2, 250, 250), (600, 600, 600), (1000, 1000, 1000), (17_000, 1000, 17_000)]
+async fn success_is_followed_within_1_s_and_rounds_stay_a_usual_handshake_apart() {
+    for (usual, follows, round) in
+        [(2, 250, 250), (600, 600, 600), (1000, 1000, 1000), (17_000, 1000, 17_000)]
     {
         let conditions = || Conditions { usual_handshake: ms(usual), ..nearby() };
         let pace = Pace::new(Clock::tokio());
@@ -226,7 +227,7 @@ async fn success_is_followed_within_1_s_and_turns_stay_a_usual_handshake_apart()
         waiting.next_start(conditions).await;
         assert_eq!(Instant::now() - since, ms(follows), "{usual}");
         waiting.next_start(conditions).await;
-        assert_eq!(Instant::now() - since, ms(follows + turn), "{usual}");
+        assert_eq!(Instant::now() - since, ms(follows + round), "{usual}");
     }
 }
 
@@ -253,7 +254,7 @@ async fn store_that_starts_during_a_silence_opens_its_second_connection_within_1
 
 #[cfg(any(feature = "tls-rustls-ring", feature = "tls-rustls-aws-lc"))]
 #[tokio::test(start_paused = true)]
-async fn slow_tls_handshake_slows_the_turns_unless_the_server_is_always_that_slow() {
+async fn slow_tls_handshake_slows_the_rounds_unless_the_server_is_always_that_slow() {
     for (took, usual, wait) in [(200, 2, 250), (300, 2, 1000), (300, 600, 250)] {
         let pace = Pace::new(Clock::tokio());
         let (since, mut waiting) = (Instant::now(), pace.join());
