@@ -300,7 +300,7 @@ impl<U: Usage> Observer for Lease<U> {
     ///
     /// A shutdown timeout or `max_hold` marks the lock as lost but leaves its token in the store,
     /// so work that keeps running is still protected. We need to know if that token disappears:
-    /// another request could then acquire the lock, and the handler's response must not be sent.
+    /// another request could then acquire the lock, and the work's result must not be trusted.
     fn is_interested(&self) -> bool {
         match self.period.state() {
             LeaseState::Held => true,
