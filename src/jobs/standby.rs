@@ -54,7 +54,7 @@ impl Standby {
         }
     }
 
-    /// Returns when the lock may be free, see [`until_vacant`].
+    /// Returns when the lock may be free, see [`Locker::until_vacant`].
     pub(super) async fn until_vacant(&self, pause: Duration) {
         self.found_held();
         self.locker.until_vacant(&self.key, pause).await;

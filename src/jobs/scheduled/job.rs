@@ -171,7 +171,7 @@ async fn catch_up(record: &mut Reconciler, group: &JobGroup, awaited: Option<Wal
     record.late_retry()
 }
 
-/// A guard that keeps a job registered in [`Engine::jobs`], so that duplicate keys can be detected.
+/// A guard that keeps a job registered in `Jobs::scheduled`, so that duplicate keys can be detected.
 struct Registered {
     locker: Locker,
     key: LockKey,

@@ -4,7 +4,7 @@
 //! consumer pauses. A lock that such a call has acquired would then be held although no work runs
 //! under it.
 //!
-//! **If an unfinished acquire call misses an expected poll by [`POLL_TOLERANCE`] (1 s), all its locks
+//! **If an unfinished acquire call misses an expected poll by `POLL_TOLERANCE` (1 s), all its locks
 //! are released.** A poll is expected every `STEP_EVERY` while the call is waiting, and within
 //! one `command_timeout` after it sends a command. With the defaults, a lock is thus released 1.5 s
 //! after the last poll, or 1 s after a handover. If polling resumes, the call keeps its position
