@@ -1,11 +1,11 @@
-//! The mutex that protects this process's table of held and awaited locks. Normal builds use
+//! The mutex of the table, of each held lock, and of the background task's timers. Normal builds use
 //! parking_lot. Concurrency tests use the shuttle crate, which explores thread interleavings.
 
 #[cfg(not(all(test, tower_lock_shuttle)))]
-pub(crate) use parking_lot::Mutex;
+pub(crate) use parking_lot::{Mutex, MutexGuard};
 
 #[cfg(all(test, tower_lock_shuttle))]
-pub(crate) use shuttled::Mutex;
+pub(crate) use {shuttle::sync::MutexGuard, shuttled::Mutex};
 
 #[cfg(all(test, tower_lock_shuttle))]
 mod shuttled {

@@ -17,13 +17,14 @@ use super::retry_policy::{POLL_INTERVAL, READ_EVERY};
 use super::ticker::{NextTick, Ticker};
 use crate::clock::WallTime;
 use crate::jobs::schedule::{Schedule, Tick};
+use crate::jobs::shared::{JobGroup, Priority};
 use crate::key::LockKey;
-use crate::lock::{Engine, JobGroup, Locker, Priority};
+use crate::lock::Locker;
 use crate::telemetry::{Details, Event, JobMetrics};
 
 /// How long to wait before reporting two jobs with the same key as duplicates. When an application
 /// aborts a job and spawns a replacement, both exist briefly until the aborted task is dropped.
-const ABORT_GRACE: Duration = Duration::from_millis(50);
+const TIME_TO_ABORT: Duration = Duration::from_millis(50);
 
 pub(super) struct Job {
     pub(super) locker: Locker,
@@ -41,7 +42,7 @@ pub(super) struct Job {
     pub(super) has_failed: bool,
     /// The last tick that this instance tried. It starts just before the job's first tick, so that
     /// a new process does not begin with all the jobs that have been hanging for days.
-    pub(super) last_turn_here: Option<u64>,
+    pub(super) last_tried_here: Option<u64>,
     pub(super) max_tries: u32,
     pub(super) max_concurrent: Option<u32>,
     pub(super) group: Arc<JobGroup>,
@@ -51,24 +52,18 @@ impl Job {
     pub(super) fn new(locker: Locker, key: &LockKey, mut schedule: Schedule) -> Self {
         // The locks of a stopped retry are left to expire, and their last renewal may be in flight.
         schedule.reserve = locker.settings().ttl() + locker.settings().command_timeout();
-        let engine = &locker.context.engine;
         // Runs must not overlap, so the key must not be a semaphore. `without_prefix` removes any
         // `at_most` limit along with the prefix.
-        let key = locker.context.prefixed(key).without_prefix();
-        let signalled = engine.shutdown.signalled.clone();
-        let metrics = JobMetrics::new(
-            locker.metrics(),
-            &engine.names,
-            locker.context.prefixed(&key),
-            signalled.clone(),
-        );
-        let group = JobGroup::join(engine, locker.metrics().name());
+        let key = locker.prefixed(key).without_prefix();
+        let signalled = locker.stop_requested().clone();
+        let metrics = locker.metrics_of_scheduled_job(&key);
+        let group = JobGroup::join(&locker, locker.metrics().name());
         Self {
             has_failed: false,
-            last_turn_here: None,
+            last_tried_here: None,
             max_tries: schedule.max_tries,
             max_concurrent: schedule.max_concurrent,
-            ticker: Ticker::new(schedule.clone(), engine.clock.clone(), metrics.clone()),
+            ticker: Ticker::new(schedule.clone(), locker.clock().clone(), metrics.clone()),
             record: Reconciler::new(locker.clone(), key.clone(), schedule, metrics.clone(), &group),
             group,
             locker,
@@ -85,7 +80,7 @@ impl Job {
         let _registered = self.register().await;
         let signalled = self.signalled.clone();
         let mut is_first = true;
-        // The tick that was last retried after its window. Each gets one such turn, so that this loop
+        // The tick that was last retried after its window. Each gets one such retry, so that this loop
         // cannot spin if `follow` gives up early.
         let mut resumed = None;
         while let Some(next) = signalled.run_until_cancelled(self.ticker.next()).await {
@@ -127,7 +122,7 @@ impl Job {
         }
     }
 
-    /// Registers the job with its engine, and logs configuration mistakes: a limit of zero, or a
+    /// Registers the job with its locker, and logs configuration mistakes: a limit of zero, or a
     /// duplicate key.
     async fn register(&self) -> Registered {
         if self.max_tries == 0 {
@@ -140,9 +135,9 @@ impl Job {
                 &"max_concurrent is 0, so 1 is used instead: set it to at least 1",
             );
         }
-        let registered = Registered::new(&self.locker.context.engine, &self.key);
+        let registered = Registered::new(&self.locker, &self.key);
         if registered.is_shared() {
-            sleep(ABORT_GRACE).await;
+            sleep(TIME_TO_ABORT).await;
             if registered.is_shared() {
                 self.metrics.write(Event::JobStartedTwice, Details::default());
             }
@@ -163,9 +158,9 @@ impl Job {
 async fn catch_up(record: &mut Reconciler, group: &JobGroup, awaited: Option<WallTime>) -> Option<Tick> {
     let mut pause = POLL_INTERVAL;
     while record.settled().is_none() {
-        let permit = group.store_permit(Priority::Routine).await;
+        let ticket = group.store_ticket(Priority::Routine).await;
         let read = AssertUnwindSafe(Box::pin(record.reconcile(awaited))).catch_unwind().await;
-        drop(permit);
+        drop(ticket);
         let has_failed = !matches!(read, Ok(Ok(_)));
         if record.settled().is_some() || has_failed && awaited.is_none() {
             break;
@@ -176,26 +171,26 @@ async fn catch_up(record: &mut Reconciler, group: &JobGroup, awaited: Option<Wal
     record.late_retry()
 }
 
-/// A guard that keeps a job registered in [`Engine::jobs`], so that duplicate keys can be detected.
+/// A guard that keeps a job registered in `Jobs::scheduled`, so that duplicate keys can be detected.
 struct Registered {
-    engine: Arc<Engine>,
+    locker: Locker,
     key: LockKey,
 }
 
 impl Registered {
-    fn new(engine: &Arc<Engine>, key: &LockKey) -> Self {
-        *engine.jobs.scheduled.lock().entry(key.clone()).or_default() += 1;
-        Self { engine: Arc::clone(engine), key: key.clone() }
+    fn new(locker: &Locker, key: &LockKey) -> Self {
+        *locker.jobs().scheduled.lock().entry(key.clone()).or_default() += 1;
+        Self { locker: locker.clone(), key: key.clone() }
     }
 
     fn is_shared(&self) -> bool {
-        self.engine.jobs.scheduled.lock().get(&self.key).is_some_and(|count| *count > 1)
+        self.locker.jobs().scheduled.lock().get(&self.key).is_some_and(|count| *count > 1)
     }
 }
 
 impl Drop for Registered {
     fn drop(&mut self) {
-        let mut jobs = self.engine.jobs.scheduled.lock();
+        let mut jobs = self.locker.jobs().scheduled.lock();
         match jobs.get_mut(&self.key) {
             Some(count @ 2..) => *count -= 1,
             _ => drop(jobs.remove(&self.key)),

@@ -24,7 +24,8 @@ use crate::clock::{Clock, WallTime, unix_millis};
 use crate::error::{AcquireError, LostReason};
 use crate::jobs::failure::describe_panic;
 use crate::jobs::schedule::Tick;
-use crate::lock::{Effect, HeldLock, Permit, Priority, ProvisionalLocks, Reference, Scope, Work, WorkKind};
+use crate::jobs::shared::{Priority, Ticket};
+use crate::lock::{HeldLock, ProvisionalLocks, Reference, Work, WorkKind};
 use crate::telemetry::{Details, Event, RunOutcome};
 
 /// The positions of a run's two locks in `ProvisionalLocks`. `KEY` locks the job as a whole, and
@@ -65,18 +66,18 @@ impl Job {
     pub(super) async fn try_tick<F: Future<Output = Result<(), String>>>(
         &mut self,
         followed: &mut Followed,
-        Admitted { key, run_permit, store_permit }: Admitted,
+        Admitted { key, run_tickets, store_ticket }: Admitted,
         work: &mut impl FnMut(Run) -> F,
     ) -> Status {
-        let began = self.locker.context.engine.clock.now();
+        let began = self.locker.now();
         let (held, locks) = (HeldLock::watching(key.hold()), followed.provisional());
         locks.put(KEY, key);
         let begin = async {
-            // A job that queued for its key has no permit yet. Many such jobs can get their keys
+            // A job that queued for its key has no ticket yet. Many such jobs can get their keys
             // together, and would overload the store.
-            let _permit = match store_permit {
-                Some(permit) => Some(permit),
-                None => self.permit_with_locks().await,
+            let _ticket = match store_ticket {
+                Some(ticket) => Some(ticket),
+                None => self.ticket_with_locks().await,
             };
             self.begin(followed, &held, &locks).await
         };
@@ -109,7 +110,7 @@ impl Job {
             followed.later()
         };
         // Count the failure before the next await. Runs that fail together must get different
-        // pauses, so that one permit returns soon and can show that the fault is over.
+        // pauses, so that one ticket returns soon and can show that the fault is over.
         let in_a_row = (may_run && self.has_failed).then(|| self.group.run_failed());
         let locks = followed.provisional();
         let unrecorded = (status == Status::Succeeded).then(|| Unrecorded {
@@ -120,9 +121,9 @@ impl Job {
         locks.put_after_work(MARK, mark);
         self.finish(&locks, unrecorded).await;
         if let Some(in_a_row) = in_a_row {
-            drop(run_permit.slot);
+            drop(run_tickets.run);
             self.pause_after_failure(followed, number, in_a_row, began).await;
-            drop(run_permit.turn);
+            drop(run_tickets.window);
         }
         status
     }
@@ -130,7 +131,7 @@ impl Job {
     pub(super) fn start_window(&self, tick: &Tick) -> StartWindow {
         StartWindow {
             times: tick.due..tick.due + self.record.window_of(tick).max(MIN_START_WINDOW),
-            clock: self.locker.context.engine.clock.clone(),
+            clock: self.locker.clock().clone(),
             signalled: self.signalled.clone(),
         }
     }
@@ -198,9 +199,8 @@ impl Job {
         [key, mark]: [&HeldLock; 2],
         work: &mut impl FnMut(Run) -> F,
     ) -> Status {
-        let (tick, engine) = (followed.tick, &key.hold().context().engine);
-        let began = engine.clock.now();
-        self.last_turn_here = Some(unix_millis(tick.due));
+        let (tick, began) = (followed.tick, self.locker.now());
+        self.last_tried_here = Some(unix_millis(tick.due));
         // Record a failure up front, and overwrite it with the real outcome below. If the work's
         // destructor panics before then, the try still counts as failed.
         self.record.ended(tick.due, number, TryState::Failed);
@@ -208,8 +208,7 @@ impl Job {
         self.metrics
             .write(Event::RunStarted, Details { try_number: Some(number), ..Details::of_tick(tick.due) });
         let until_next = tick.period.unwrap_or_default().saturating_sub(tick.age(self.ticker.now()));
-        let scope =
-            Scope::new(&self.locker.context, [key.hold(), mark.hold()], WorkKind::Job(until_next)).begin();
+        let scope = self.locker.scope(WorkKind::Scheduled(until_next), [key.hold(), mark.hold()]).begin();
         let run = Run { due: tick.due, held: HeldLock::lending(key.hold()) };
         // Call `work` inside the future, so that a panic in the closure itself is caught too.
         let work = async move { work(run).await.map_or_else(WorkEnd::Error, |()| WorkEnd::Success) };
@@ -220,22 +219,22 @@ impl Job {
                 .unwrap_or_else(|panic| WorkEnd::Panic(describe_panic(&*panic)))
         };
         let mut counted = self.metrics.run_started();
-        let result = Work::new(scope, Effect::MayWrite, Box::pin(work)).await;
+        let result = Work::new(scope, Box::pin(work)).await;
         let (outcome, reason) = match result {
             Ok(WorkEnd::Success) => (RunOutcome::Succeeded, None),
             // Returning an error is how a job stops early during a shutdown. If that counted as a
             // failure, a rolling restart would raise an alert.
-            Ok(WorkEnd::Error(error)) if engine.shutdown.has_begun() => (RunOutcome::Stopped, Some(error)),
+            Ok(WorkEnd::Error(error)) if self.locker.is_shutting_down() => (RunOutcome::Stopped, Some(error)),
             Ok(WorkEnd::Error(error)) => (RunOutcome::Failed, Some(error)),
             Ok(WorkEnd::Panic(panic)) => (RunOutcome::Panicked, Some(panic)),
-            Err(lost @ LostReason::MaxHold) if !engine.shutdown.has_begun() => {
+            Err(lost @ LostReason::MaxHold) if !self.locker.is_shutting_down() => {
                 (RunOutcome::Failed, Some(lost.to_string()))
             }
             Err(lost) => (RunOutcome::Stopped, Some(lost.to_string())),
         };
         counted.ended(outcome);
         self.has_failed = matches!(outcome, RunOutcome::Failed | RunOutcome::Panicked);
-        let (now, time_left) = (engine.clock.now(), self.time_left(&tick));
+        let (now, time_left) = (self.locker.now(), self.time_left(&tick));
         followed.inherited_delay = followed.inherited_delay.saturating_sub(now.since(began));
         let details = Details {
             try_number: Some(number),
@@ -243,7 +242,7 @@ impl Job {
             ..Details::of_tick(tick.due)
         };
         let Some(reason) = reason else {
-            keep_mark(mark, tick.time_left(self.ticker.now()));
+            extend_mark(mark, tick.time_left(self.ticker.now()));
             self.group.run_succeeded();
             self.record.succeeded(tick.due);
             let is_frequent = tick.period.is_some_and(|period| period < MIN_PERIOD_FOR_INFO_LOG);
@@ -275,12 +274,11 @@ impl Job {
         followed.later()
     }
 
-    /// Waits for a permit to send commands while the job holds a lock. The permits limit the load
+    /// Waits for a ticket to send commands while the job holds a lock. The tickets limit the load
     /// on the store when thousands of runs start or end together. The wait is cancelled when a
     /// drain ends or times out, so that an unresponsive store cannot delay process exit by minutes.
-    async fn permit_with_locks(&self) -> Option<Permit> {
-        let closed = &self.locker.context.engine.shutdown.closed;
-        closed.run_until_cancelled(self.group.store_permit(Priority::Urgent)).await
+    async fn ticket_with_locks(&self) -> Option<Ticket> {
+        self.locker.unless_drained(self.group.store_ticket(Priority::Urgent)).await
     }
 
     /// Stores the run's result, then releases the per-tick lock (the mark), then the job's key. The
@@ -288,7 +286,7 @@ impl Job {
     /// could assume a crash.
     async fn finish(&mut self, locks: &ProvisionalLocks, mut unrecorded: Option<Unrecorded>) {
         let finish = async {
-            let _permit = self.permit_with_locks().await;
+            let _ticket = self.ticket_with_locks().await;
             self.record.flush().await;
             match unrecorded.take() {
                 Some(mut recorded) if !self.record.has_pending_write() => recorded.mark = None,
@@ -311,7 +309,7 @@ impl Job {
 ///
 /// This takes effect even if the job is then dropped or the store does not reply, because the
 /// background task takes over setting the TTL.
-fn keep_mark(mark: &HeldLock, time_left: Duration) {
+fn extend_mark(mark: &HeldLock, time_left: Duration) {
     mark.hold_at_least(mark.hold().age() + time_left + CLOCK_DIFFERENCE);
 }
 
@@ -325,7 +323,7 @@ struct Unrecorded {
 impl Drop for Unrecorded {
     fn drop(&mut self) {
         if let Some(mark) = self.mark.as_ref().filter(|mark| mark.is_held()) {
-            keep_mark(mark, self.time_left);
+            extend_mark(mark, self.time_left);
         }
     }
 }

@@ -9,9 +9,8 @@ use tokio::task::JoinHandle;
 use super::Locker;
 use crate::error::LockError;
 use crate::key::LockKey;
-use crate::lock::hold::{Locks, Reference, release_all};
-use crate::lock::table::AcquireOptions;
-use crate::lock::work::{Effect, HeldLock, Scope, Work, WorkKind, boxed_work};
+use crate::lock::engine::AcquireOptions;
+use crate::lock::work::{HeldLock, Locks, Reference, Work, WorkKind, boxed_work};
 
 impl Locker {
     /// Acquires the lock, runs `work` and releases the lock.
@@ -128,8 +127,8 @@ impl Locker {
     ) -> Result<F::Output, LockError> {
         self.admit().await?;
         let locks = Locks::from([self.run_call(key, self.call_options()).await?]);
-        let work = start(self.scope_of(&locks), || work(HeldLock::keeping(locks[0].hold()))).run_to_end();
-        run(locks, work).await
+        let work = self.start(WorkKind::Call, &locks, || work(HeldLock::keeping(locks[0].hold())));
+        run(locks, work.run_to_end()).await
     }
 
     /// Like [`with_lock`](Self::with_lock), for work that borrows, is not `Send`, or must end with its
@@ -149,7 +148,7 @@ impl Locker {
         work: impl FnOnce(HeldLock) -> F,
     ) -> Result<F::Output, LockError> {
         let locks = Locks::from([self.run_call(key, self.call_options()).await?]);
-        let work = start(self.scope_of(&locks), || work(HeldLock::keeping(locks[0].hold())));
+        let work = self.start(WorkKind::ScopedCall, &locks, || work(HeldLock::keeping(locks[0].hold())));
         run(locks, work).await
     }
 
@@ -208,28 +207,29 @@ impl Locker {
         F: Future<Output: Send> + Send + 'static,
     {
         let locks = Locks::from([self.run_call(key, self.call_options()).await?]);
-        let work = start(self.scope_of(&locks).apart(), || work(HeldLock::keeping(locks[0].hold())));
+        let work = self.start(WorkKind::Spawned, &locks, || work(HeldLock::keeping(locks[0].hold())));
         Ok(work.into_task(locks))
     }
 
     pub(super) fn call_options(&self) -> AcquireOptions {
         match self.settings().max_wait() {
-            Duration::ZERO if self.context.is_no_wait => self.context.skipping(Duration::ZERO),
-            max_wait => self.context.options(max_wait),
+            Duration::ZERO if self.context.is_no_wait => self.skipping(Duration::ZERO),
+            max_wait => self.waiting(max_wait),
         }
     }
 
-    pub(super) fn scope_of(&self, locks: &Locks) -> Scope {
-        Scope::new(&self.context, locks.iter().map(Reference::hold), WorkKind::Call)
+    pub(super) fn start<F: Future>(
+        &self,
+        kind: WorkKind,
+        locks: &Locks,
+        work: impl FnOnce() -> F,
+    ) -> Work<Pin<Box<F>>> {
+        Work::new(self.scope(kind, locks.iter().map(Reference::hold)).begin(), boxed_work(work))
     }
-}
-
-pub(super) fn start<F: Future>(scope: Scope, work: impl FnOnce() -> F) -> Work<Pin<Box<F>>> {
-    Work::new(scope.begin(), Effect::MayWrite, boxed_work(work))
 }
 
 pub(super) async fn run<F: Future + Unpin>(locks: Locks, work: Work<F>) -> Result<F::Output, LockError> {
     let output = work.await?;
-    release_all(locks).await;
+    Reference::release_all(locks).await;
     Ok(output)
 }

@@ -8,10 +8,10 @@ use futures_util::FutureExt;
 
 use super::held_lock::HeldLock;
 use super::held_locks::HeldLocks;
-use super::scope::{Scope, WorkKind};
-use super::{Effect, Work, boxed_work};
+use super::hold::{Locks, Reference};
+use super::scope::Scope;
+use super::{Effect, Work, WorkKind, boxed_work};
 use crate::error::LostReason;
-use crate::lock::hold::{Locks, release_all};
 
 impl HeldLock {
     /// Runs `work` until it completes, or the lock is lost or released. In the last two cases, `work`
@@ -58,11 +58,11 @@ impl HeldLocks {
 
 async fn run_under<F: Future + Unpin>(locks: &[HeldLock], work: F) -> Result<F::Output, LostReason> {
     let Some(first) = locks.first().map(HeldLock::hold) else { return Ok(work.await) };
-    let scope = Scope::new(first.context(), locks.iter().map(HeldLock::hold), WorkKind::Run);
+    let scope = Scope::new(first.context(), locks.iter().map(HeldLock::hold), WorkKind::Supervised);
     // Inside the lock's own work, this call is as harmless as that work.
     let effect = if scope.is_in_harmless_work_of(first) { Effect::Harmless } else { Effect::MayWrite };
-    let run = Run::begin(locks);
-    let mut work = Work::new(Arc::new(scope), effect, work);
+    let run = CountedCall::begin(locks);
+    let mut work = Work::declared(WorkKind::Supervised, Arc::new(scope), effect, work);
     let is_released = || locks.iter().any(|held| held.hold().is_released());
     let check = || if is_released() { Err(LostReason::Released) } else { Ok(()) };
     let result = poll_fn(move |cx| {
@@ -77,15 +77,15 @@ async fn run_under<F: Future + Unpin>(locks: &[HeldLock], work: F) -> Result<F::
     .await;
     let given_up = { run }.end();
     if !given_up.is_empty() {
-        Box::pin(release_all(given_up)).await;
+        Box::pin(Reference::release_all(given_up)).await;
     }
     result
 }
 
 /// Counts one call of `run` for each of its locks, until the call ends or is dropped.
-struct Run<'a>(&'a [HeldLock]);
+struct CountedCall<'a>(&'a [HeldLock]);
 
-impl<'a> Run<'a> {
+impl<'a> CountedCall<'a> {
     fn begin(locks: &'a [HeldLock]) -> Self {
         locks.iter().for_each(|held| held.hold().begin_run());
         Self(locks)
@@ -97,7 +97,7 @@ impl<'a> Run<'a> {
     }
 }
 
-impl Drop for Run<'_> {
+impl Drop for CountedCall<'_> {
     fn drop(&mut self) {
         self.end();
     }

@@ -4,35 +4,22 @@ use std::future::ready;
 use std::iter::successors;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 
 use smallvec::SmallVec;
 use tokio::runtime::Handle;
 use tokio::task;
 use tracing::Span;
 
+use super::hold::{Cause, Hold, LossSignal, Reference};
+use super::rules::{Around, WorkKind};
 use crate::error::LostReason;
 use crate::lock::engine::LockContext;
-use crate::lock::hold::{Cause, Hold, Reference};
-use crate::store::OwnerToken;
+use crate::lock::settings::LockSettings;
+use crate::telemetry::LockMetrics;
 
 tokio::task_local! {
     /// The scope of the work that this task is polling or dropping right now.
     static CURRENT: Arc<Scope>;
-}
-
-/// The kinds of work that follow different rules.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum WorkKind {
-    Request,
-    /// `with_lock` and its variants, and a fill that ends with its caller.
-    Call,
-    /// A fill that can outlive its caller. Many callers wait for it, so it is independent of the locks around it.
-    Fill,
-    /// A job, with the time that its schedule allows it.
-    Job(Duration),
-    /// `HeldLock::run`, or a leader's term. A loss stops it even with `OnLost::Notify`.
-    Run,
 }
 
 /// All locks that some work runs under: its own, and those of the work around it. A scope keeps none of
@@ -58,7 +45,7 @@ pub(crate) struct Scope {
 
 impl Scope {
     /// Creates the scope of work that the running code starts under `holds`.
-    pub(crate) fn new<'a>(
+    pub(in crate::lock) fn new<'a>(
         context: &Arc<LockContext>,
         holds: impl IntoIterator<Item = &'a Arc<Hold>>,
         kind: WorkKind,
@@ -69,13 +56,13 @@ impl Scope {
             own.push(Arc::clone(hold));
         }
         let outer = CURRENT.try_with(Arc::clone).ok();
-        let is_served = kind == WorkKind::Request && task::try_id().is_some();
+        let is_served = kind.rules().is_served && task::try_id().is_some();
         Self {
             context: Arc::clone(context),
             holds: own,
             kind,
             is_in_server: is_served || outer.as_ref().is_some_and(|outer| outer.is_in_server),
-            outer,
+            outer: outer.filter(|_| kind.rules().around != Around::Ignored),
             is_harmless: AtomicBool::new(false),
             is_detached: AtomicBool::new(false),
             has_term_ended: AtomicBool::new(false),
@@ -92,11 +79,6 @@ impl Scope {
         if outer.holds.is_empty() { self } else { Self { outer: Some(Arc::new(outer)), ..self } }
     }
 
-    /// Removes the enclosing locks, for work that no caller awaits.
-    pub(crate) fn apart(self) -> Self {
-        Self { outer: None, ..self }
-    }
-
     /// Calls `work` with this scope as the current one.
     pub(super) fn enter<T>(self: &Arc<Self>, work: impl FnOnce() -> T) -> T {
         CURRENT.sync_scope(Arc::clone(self), work)
@@ -108,8 +90,17 @@ impl Scope {
         drop(CURRENT.scope(Arc::clone(self), ready(work)));
     }
 
-    pub(crate) fn context(&self) -> &LockContext {
-        &self.context
+    pub(crate) fn metrics(&self) -> &LockMetrics {
+        &self.context.metrics
+    }
+
+    pub(crate) fn settings(&self) -> &LockSettings {
+        &self.context.settings
+    }
+
+    /// Returns a signal for the loss of those own locks whose loss stops their work.
+    pub(crate) fn loss_signal(&self) -> LossSignal {
+        LossSignal::of(self.holds.iter().filter(|hold| hold.stops_on_loss()))
     }
 
     /// The work's own locks.
@@ -117,14 +108,16 @@ impl Scope {
         &self.holds
     }
 
-    /// This scope, and then those whose locks the work keeps, and with which it is cut. A fill has none.
+    /// This scope, and then those whose locks the work keeps, and with which it is cut.
     fn chain(&self) -> impl Iterator<Item = &Self> {
-        successors(Some(self), |scope| scope.outer.as_deref().filter(|_| scope.kind != WorkKind::Fill))
+        successors(Some(self), |scope| {
+            scope.outer.as_deref().filter(|_| scope.kind.rules().around == Around::Kept)
+        })
     }
 
-    /// Like [`chain`](Self::chain), but goes on to the callers of a fill while they await it.
-    fn with_callers(&self) -> impl Iterator<Item = &Self> {
-        let is_linked = |scope: &Self| scope.kind != WorkKind::Fill || !scope.is_detached();
+    /// Like [`chain`](Self::chain), but goes on to the callers of independent work while they await it.
+    pub(super) fn with_callers(&self) -> impl Iterator<Item = &Self> {
+        let is_linked = |scope: &Self| scope.kind.rules().around == Around::Kept || !scope.is_detached();
         successors(Some(self), move |scope| scope.outer.as_deref().filter(|_| is_linked(scope)))
     }
 
@@ -144,7 +137,7 @@ impl Scope {
     /// The first own lock whose loss stops the work.
     pub(super) fn own_loss(&self) -> Option<(&Hold, LostReason)> {
         let mut stopping =
-            self.holds.iter().filter(|hold| self.kind == WorkKind::Run || hold.stops_on_loss());
+            self.holds.iter().filter(|hold| self.kind.rules().ends_with_lock || hold.stops_on_loss());
         stopping.find_map(|hold| Some((&**hold, hold.lost_reason()?)))
     }
 
@@ -195,36 +188,8 @@ impl Scope {
     }
 }
 
-fn with_current<T: Default>(read: impl FnOnce(&Scope) -> T) -> T {
+pub(super) fn with_current<T: Default>(read: impl FnOnce(&Scope) -> T) -> T {
     CURRENT.try_with(|scope| read(scope)).unwrap_or_default()
-}
-
-/// Whether the calling code runs under a lock for which `is_it` returns true.
-pub(crate) fn runs_under(is_it: impl Fn(&Hold) -> bool) -> bool {
-    with_current(|scope| scope.with_callers().flat_map(|scope| &scope.holds).any(|hold| is_it(hold)))
-}
-
-/// Whether the caller runs under the lock with this token, and so must not wait for it.
-pub(crate) fn is_of_current_work(token: &OwnerToken) -> bool {
-    runs_under(|hold| hold.token() == token)
-}
-
-/// Whether the calling code is running under a lost lock, and will be cancelled the next time it
-/// yields.
-pub(crate) fn is_being_stopped() -> bool {
-    with_current(|scope| scope.lost_lock().is_some())
-}
-
-/// Whether the calling code is part of work whose caller has left.
-pub(crate) fn is_in_detached_work() -> bool {
-    with_current(|scope| scope.with_callers().any(Scope::is_detached))
-}
-
-/// Marks the locks of the running work, which is about to return, but has dropped a part of itself at a
-/// timeout.
-#[cold]
-pub(crate) fn current_work_timed_out() {
-    with_current(|scope| scope.all_holds().for_each(|hold| hold.mark_cut(Cause::TimedOut)));
 }
 
 /// Called when the application lets go of a guard, or of a handle that keeps its lock. The crate's own
@@ -236,7 +201,7 @@ pub(super) fn before_drop_of(lock: &mut Reference) {
         }
         // Work such as `held.run(async { …; guard.release().await })` would otherwise be stopped, and
         // reported as failed, by its own release.
-        if scope.with_callers().any(|scope| scope.kind == WorkKind::Run && scope.has(lock.hold())) {
+        if scope.with_callers().any(|scope| scope.kind.rules().ends_with_lock && scope.has(lock.hold())) {
             lock.leave_to_runs();
         }
     });

@@ -3,10 +3,8 @@
 use super::Acquisition;
 use crate::error::AcquireError;
 use crate::key::LockKey;
-use crate::lock::claim::Claim;
-use crate::lock::engine::LockContext;
-use crate::lock::table::{IfHeld, KnownHolder, WaitReason};
-use crate::lock::work::is_of_current_work;
+use crate::lock::engine::{Claim, IfHeld, KnownHolder, LockContext, WaitReason};
+use crate::lock::work::{Hold, current_work};
 
 impl Acquisition<'_> {
     /// Logs why the request is waiting, unless the reason is unchanged since its last wait.
@@ -17,7 +15,7 @@ impl Acquisition<'_> {
             }
             (WaitReason::Store { .. }, Some(_)) => "the store reports another holder",
             (WaitReason::Store { .. }, None) => "a store command failed and will be retried",
-            (WaitReason::Predecessor, _) => "the lock of an earlier request is still being released",
+            (WaitReason::Removal, _) => "the lock of an earlier request is still being released",
             (WaitReason::Handover, _) => "it is being handed over to this request",
             (WaitReason::Pause, _) => "letting other processes or earlier requests go first",
         };
@@ -29,12 +27,12 @@ impl Acquisition<'_> {
     /// Logs a long wait, except for a standby. `run_once` and fills do not wait in an acquisition,
     /// and log their waits themselves.
     pub(super) fn log_long_wait(&self, claim: &Claim) {
-        if !self.options.waits() || self.options.is_of_scheduled_job() {
+        if !self.options.waits() || self.options.is_scheduled_job {
             return;
         }
         let LockContext { engine, metrics, .. } = self.context();
         let holder = || match engine.table.known_holder(&claim.id)? {
-            KnownHolder::Local(hold) => Some(hold.upgrade()?.holder()),
+            KnownHolder::Local(hold) => Some(Hold::upgrade(&hold)?.holder()),
             KnownHolder::Reported(holder) => Some(holder),
         };
         self.wait_of_call.unwrap_or(&self.own_wait).note(metrics, claim.key(), holder);
@@ -68,7 +66,7 @@ impl Acquisition<'_> {
             self.metrics.stood_by(&error);
             return error;
         }
-        let is_own = matches!(&error, AcquireError::Contended(holder) if holder.token().is_some_and(is_of_current_work));
+        let is_own = matches!(&error, AcquireError::Contended(holder) if holder.token().is_some_and(current_work::has_token));
         self.metrics.failed(key, &error, is_own);
         if self.options.if_held == IfHeld::Skip && matches!(error, AcquireError::Contended(_)) {
             self.metrics.skipped();

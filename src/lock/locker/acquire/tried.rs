@@ -24,11 +24,9 @@ use super::attempt::send_attempt;
 use crate::clock::Moment;
 use crate::error::AcquireError;
 use crate::key::LockKey;
-use crate::lock::claim::Claim;
-use crate::lock::engine::{LockContext, LongWait};
-use crate::lock::hold::{Hold, Reference};
+use crate::lock::engine::{AcquireOptions, Claim, LockContext, LongWait, Next, Step};
 use crate::lock::locker::Locker;
-use crate::lock::table::{AcquireOptions, Next, Step};
+use crate::lock::work::Reference;
 
 /// A grant that has waited this long for its turn is confirmed by another attempt. Only a hold
 /// checks its key after a failover, so the hold must begin within the start delay of 0.5 s.
@@ -131,7 +129,7 @@ impl<'a> Tried<'a> {
 
 impl Acquisition<'_> {
     /// Takes over a tried key in its turn. Returns its claim, its next step, and the current time.
-    pub(super) fn take_over(&mut self, answered: Answered) -> (Claim, Next<Hold>, Moment) {
+    pub(super) fn take_over(&mut self, answered: Answered) -> (Claim, Next, Moment) {
         let Answered { mut claim, refusal, at } = answered;
         claim.context = Arc::clone(&self.locker.context);
         claim.token_state.set_tried(None);

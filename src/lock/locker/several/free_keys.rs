@@ -7,8 +7,8 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 
 use super::{BATCH, Refused, Several, send_batch};
+use crate::lock::engine::AcquireOptions;
 use crate::lock::locker::acquire::Tried;
-use crate::lock::table::AcquireOptions;
 
 /// A batch is sent only if the call can still wait this long. Two competing calls can each win some
 /// of the keys, and then need time to release them and to acquire them in order.
@@ -31,7 +31,8 @@ impl Several<'_> {
             && !self.locker.context.engine.table.has(&first.prefixed)
         {
             let keys = self.keys[acquired..].iter().take(BATCH).map(|key| &key.prefixed);
-            let batch = Tried::batch(self.locker, keys, AcquireOptions { since: self.now(), ..self.options });
+            let batch =
+                Tried::batch(self.locker, keys, AcquireOptions { since: self.locker.now(), ..self.options });
             let start = acquired;
             // A key that may not be tried now, as in its fairness pause, is acquired alone. The next
             // keys can still form a batch.
@@ -60,7 +61,7 @@ impl Several<'_> {
             let own_turn = std::mem::replace(&mut turn, of_next);
             acquisitions.push(async move {
                 let Some(result) = tried.acquire(own_turn, next_turn, self.wait).await else { return Ok(()) };
-                self.keep(index, result)
+                self.put(index, result)
             });
         }
         send_batch(acquisitions).await?;

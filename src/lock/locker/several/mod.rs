@@ -30,13 +30,11 @@ use tokio::time::timeout;
 
 use super::Locker;
 use super::acquire::acquire_among_several;
-use crate::clock::Moment;
+use super::provisional::ProvisionalLocks;
 use crate::error::AcquireError;
 use crate::key::LockKey;
-use crate::lock::claim::ProvisionalLocks;
-use crate::lock::engine::LongWait;
-use crate::lock::hold::{Locks, Reference};
-use crate::lock::table::{AcquireOptions, IfHeld};
+use crate::lock::engine::{AcquireOptions, IfHeld, LongWait};
+use crate::lock::work::{Locks, Reference};
 use crate::store::{StoreError, StoreErrorKind};
 
 /// A call that has no time to wait tries its keys one at a time for this long, and only then in
@@ -81,9 +79,7 @@ pub(super) async fn acquire_all(
     keys: &[LockKey],
     mut options: AcquireOptions,
 ) -> Result<Locks, AcquireError> {
-    let context = &locker.context;
-    let mut keys: Vec<_> =
-        keys.iter().map(|given| Key { prefixed: context.prefixed(given), given }).collect();
+    let mut keys: Vec<_> = keys.iter().map(|given| Key { prefixed: locker.prefixed(given), given }).collect();
     // If the caller lists a key both with and without an `at_most` limit, lock only the plain key.
     // The plain key doubles as the semaphore's first place, so it satisfies both entries. Likewise,
     // the lower of two limits satisfies both.
@@ -96,7 +92,7 @@ pub(super) async fn acquire_all(
     loop {
         // Reserve one extra slot for the gate: an internal lock that lets only one call at a time
         // wait for multiple places of a semaphore.
-        let locks = ProvisionalLocks::new(context, keys.len() + 1, &options);
+        let locks = ProvisionalLocks::new(locker, keys.len() + 1, &options);
         let several = Several { locker, keys: &keys, locks: &locks, wait: &wait, options };
         let result = match locks.while_polled(several.acquire_all()).await {
             Ok(Ok(())) => locks.into_locks().await,
@@ -120,7 +116,7 @@ pub(super) async fn acquire_all(
                 release(locks).await;
                 return Err(AcquireError::lost_before_work(reason));
             }
-            Err(interruption) => options.restart(interruption, context.engine.clock.now())?,
+            Err(interruption) => options.restart(interruption, locker.now())?,
         }
     }
 }
@@ -203,12 +199,8 @@ impl Several<'_> {
         self.acquire_each(&self.missing(|_| true), self.options).await
     }
 
-    fn now(&self) -> Moment {
-        self.locker.context.engine.clock.now()
-    }
-
     fn time_left(&self) -> Duration {
-        self.options.give_up.since(self.now())
+        self.options.give_up.since(self.locker.now())
     }
 
     fn has_time(&self) -> bool {
@@ -222,16 +214,16 @@ impl Several<'_> {
     }
 
     async fn acquire_one(&self, key: LockKey, options: AcquireOptions) -> Result<Reference, AcquireError> {
-        let options = AcquireOptions { since: self.now(), ..options };
+        let options = AcquireOptions { since: self.locker.now(), ..options };
         acquire_among_several(self.locker, key, options, self.wait).await
     }
 
     /// Acquires the key at `index` and adds the lock to those acquired so far.
     async fn acquire_key(&self, index: usize, options: AcquireOptions) -> Result<(), Refused> {
-        self.keep(index, self.acquire_one(self.keys[index].prefixed.clone(), options).await)
+        self.put(index, self.acquire_one(self.keys[index].prefixed.clone(), options).await)
     }
 
-    fn keep(&self, index: usize, result: Result<Reference, AcquireError>) -> Result<(), Refused> {
+    fn put(&self, index: usize, result: Result<Reference, AcquireError>) -> Result<(), Refused> {
         self.locks.put(index, result.map_err(|error| Refused { index, error })?);
         Ok(())
     }
@@ -275,7 +267,7 @@ impl Several<'_> {
         let batches_from = self.options.give_up.max(self.options.since + MIN_ONE_BY_ONE);
         let mut has_sent_batch = false;
         while let [first, ..] = *left {
-            let now = self.now();
+            let now = self.locker.now();
             if has_sent_batch && now >= batches_from + self.locker.settings().command_timeout() {
                 let message = "max_wait passed before all keys of the request could be locked: raise max_wait, \
                      or lock fewer keys";

@@ -1,0 +1,87 @@
+//! **Work that is cut leaves its locks to expire,** as after a crash.
+//!
+//! Work is *cut* if its future is dropped while it waits. A database may still be executing what the
+//! work has sent, such as a `COMMIT`, so the next holder could read stale data. The work's keys
+//! therefore stay in the store until their TTL ends, without renewal.
+//!
+//! `Work` decides when work is cut, and marks its locks. The mark takes effect when a lock's last
+//! reference is dropped.
+
+use std::future::pending;
+
+use tokio::runtime::Handle;
+
+use super::Hold;
+use super::cause::Cause;
+use crate::clock::{Moment, OptionalMoment};
+use crate::telemetry::{Details, Event};
+
+impl Hold {
+    pub(crate) fn mark_cut(&self, cause: Cause) {
+        let now = self.now();
+        let uses = &mut self.lock().usage;
+        if !(uses.is_place && cause.spares_places()) {
+            (uses.cut_by, uses.cut_at) = (Some(cause), OptionalMoment::of(now));
+        }
+    }
+
+    /// Called for an explicit release. The application frees the lock even if it has dropped the lock's
+    /// work, or left work running. A loss still counts, because `run` and then `release` is the usual code
+    /// for work that is not meant to be cut.
+    pub(crate) fn free_on_purpose(&self) {
+        let uses = &mut self.lock().usage;
+        uses.is_freed_on_purpose = true;
+        uses.cut_by.take_if(|cause| *cause == Cause::Dropped);
+    }
+
+    /// Counts work that may write, from its first wait until [`end_write`](Self::end_write). A drain that
+    /// ends the lock of an idle stream needs this count.
+    pub(crate) fn begin_write(&self) {
+        self.lock().usage.writers += 1;
+    }
+
+    pub(crate) fn end_write(&self) {
+        self.lock().usage.writers -= 1;
+    }
+
+    /// Called when a moved handle was the last reference. A runtime that ends drops the handle's task
+    /// wherever it waits. tokio shows that it is ending only by cancelling a new task immediately.
+    pub(super) fn mark_if_runtime_is_ending(&self) -> bool {
+        let Ok(probe) = Handle::try_current().map(|runtime| runtime.spawn(pending::<()>())) else {
+            return false;
+        };
+        let is_ending = probe.is_finished();
+        probe.abort();
+        if is_ending {
+            self.mark_cut(Cause::RuntimeEnded);
+        }
+        is_ending
+    }
+
+    /// Decides what becomes of a lock whose last reference was dropped after, or during, work that
+    /// was cut. Returns `true` if the lock has ended in this process, and `false` if the caller has to
+    /// release it.
+    #[cold]
+    pub(super) fn leave_to_expire(&self, now: Moment) -> bool {
+        let Some(cause) = self.cause_of_expiry(now) else { return false };
+        // A drain can get here for an idle stream, before that stream is dropped.
+        let is_first = !std::mem::replace(&mut self.lock().usage.is_expiring, true);
+        if is_first {
+            let details = Details { reason: Some(&cause), ..Details::of(self.key()) };
+            self.metrics().log().write(Event::LeftToExpire, details);
+        }
+        self.expire(now)
+    }
+
+    fn cause_of_expiry(&self, now: Moment) -> Option<Cause> {
+        if !self.may_be_stored() {
+            return None;
+        }
+        let uses = &self.lock().usage;
+        // A leader can hold its lock for days after a part of its work was cut. That part needs no
+        // longer protection than it gets from a lock that expires.
+        let is_recent = uses.cut_at.get().is_some_and(|at| now < at + self.context().settings.ttl());
+        let cuts_a_run = uses.runs > 0 && !uses.is_freed_on_purpose;
+        uses.cut_by.filter(|_| is_recent).or(cuts_a_run.then_some(Cause::GuardDropped))
+    }
+}
