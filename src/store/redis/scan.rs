@@ -1,13 +1,18 @@
 //! Lists stored keys, for operators.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::stream::{self, BoxStream, StreamExt};
 use redis::{Value, from_redis_value};
+use tokio::time::sleep;
 
 use super::check::StartupCheck;
 use super::protocol::request::{Command, Request};
-use super::protocol::topology::shard;
+use super::protocol::topology::{Address, shard};
+use super::routing::cluster::Cluster;
+use super::routing::router::Router;
 use super::store::RedisStore;
 use crate::key::LockKey;
 use crate::store::{Check, LockStore, OwnerToken, StoreError, StoreErrorKind};
@@ -15,10 +20,16 @@ use crate::store::{Check, LockStore, OwnerToken, StoreError, StoreErrorKind};
 /// The timeout for each command of a scan. Generous, so that operators can also inspect a slow
 /// server.
 const SCAN_COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often a scan checks whether the URL's single server has turned out to be a cluster node.
+const REDIRECT_CHECK_EVERY: Duration = Duration::from_millis(100);
+/// The cursor with which `SCAN` begins, and which Redis returns with the last page.
+const START: &str = "0";
 
 const NO_SCAN: &str = "a proxy such as twemproxy or Envoy has no SCAN: use the URL of each server behind it";
 const JOINED: &str =
     "keys cannot be listed through a sharding proxy such as Envoy: use the URL of each server behind it";
+
+type Pages<'a> = BoxStream<'a, Result<Vec<LockKey>, StoreError>>;
 
 impl RedisStore {
     /// Returns the keys that start with `prefix`, collected from all masters and sorted. To inspect
@@ -32,37 +43,120 @@ impl RedisStore {
     ///
     /// Fails if a master is unavailable, if the Redis user may not run `SCAN`, or if a proxy does
     /// not forward `SCAN` to exactly one server. A service's Redis user normally lacks the `SCAN`
-    /// permission.
+    /// permission. To get the keys of the other masters if one is unavailable, use
+    /// [`scan_masters`](Self::scan_masters).
     ///
     /// # Cancel safety
     ///
     /// The future can be dropped at any time.
     pub async fn scan(&self, prefix: &str) -> Result<Vec<LockKey>, StoreError> {
-        let of_masters = self.key_of_each_master(prefix).await?;
-        let literal = |c: char| if "*?[]\\".contains(c) { format!("\\{c}") } else { c.to_string() };
-        let pattern = prefix.chars().map(literal).collect::<String>() + "*";
         let mut keys = BTreeSet::new();
-        for of_master in of_masters {
-            let mut cursor = "0".to_owned();
-            loop {
-                // Each `SCAN` examines about 1,000 keys, which blocks Redis for only about a
-                // millisecond.
-                let scan = ["SCAN", &cursor, "MATCH", &pattern, "COUNT", "1000"];
-                let reply = self
-                    .router
-                    .run(&of_master, SCAN_COMMAND_TIMEOUT, &Request::new(Command::Queries(&[&scan])))
-                    .await;
-                let reply = reply.map_err(|error| self.scan_error(error))?;
-                let (next, found): (String, Vec<Vec<u8>>) = from_redis_value(reply.value.clone())
-                    .map_err(|_| self.scan_error(reply.unexpected("a reply")))?;
-                keys.extend(found.into_iter().filter_map(LockKey::stored));
-                cursor = next;
-                if cursor == "0" {
-                    break;
-                }
+        for of_master in self.key_of_each_master(prefix).await? {
+            let mut pages = self.pages(of_master, prefix);
+            while let Some(page) = pages.next().await {
+                keys.extend(page?);
             }
         }
         Ok(keys.into_iter().collect())
+    }
+
+    /// Prepares a separate [`scan`](Self::scan) of each master, so that an admin tool can show its
+    /// progress, and continue if one master fails.
+    ///
+    /// Each entry has the master's address, as [`master_of`](Self::master_of) returns it, and a stream
+    /// of pages. A page is the result of searching about 1,000 keys, and may be empty. Keys are not
+    /// sorted, and may appear twice. A stream ends after its first error, such as no reply within 5 s.
+    ///
+    /// ```no_run
+    /// use futures_util::StreamExt;
+    ///
+    /// # async fn example(store: tower_redis_lock::RedisStore) -> Result<(), Box<dyn std::error::Error>> {
+    /// for (master, mut pages) in store.scan_masters("shop:prod:").await? {
+    ///     while let Some(page) = pages.next().await {
+    ///         match page {
+    ///             Ok(keys) => keys.iter().for_each(|key| println!("{key}")),
+    ///             Err(error) => println!("keys of {master:?} are missing: {error}"),
+    ///         }
+    ///     }
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Fails if the store cannot find out which masters there are.
+    ///
+    /// # Cancel safety
+    ///
+    /// The future and the streams can be dropped at any time.
+    pub async fn scan_masters(&self, prefix: &str) -> Result<Vec<(Option<String>, Pages<'_>)>, StoreError> {
+        let of_masters = tokio::select! {
+            biased;
+            keys = self.key_of_each_master(prefix) => keys,
+            keys = self.masters_after_redirect() => Ok(keys),
+        };
+        let of_masters = match of_masters {
+            Err(error) if error.kind() == StoreErrorKind::ClusterDown => {
+                self.masters_without_redirect().await.ok_or(error)?
+            }
+            keys => keys?,
+        };
+        Ok(of_masters.into_iter().map(|key| (self.master_of(&key), self.pages(key, prefix))).collect())
+    }
+
+    /// Returns the `host:port` of the cluster master that owns `key`, which includes its prefix.
+    /// Returns `None` outside of a cluster, or if the store has not learned the owner yet. Sends no
+    /// command.
+    ///
+    /// After one master has timed out, an admin tool can skip its other keys instead of waiting for each.
+    pub fn master_of(&self, key: &LockKey) -> Option<String> {
+        self.router.cluster()?;
+        self.address_of(key).map(|(host, port)| format!("{host}:{port}"))
+    }
+
+    /// The address that a cluster or the sentinels have announced for the master of `key`.
+    fn address_of(&self, key: &LockKey) -> Option<Address> {
+        let [server] = &self.router.servers_of(std::slice::from_ref(key))[..] else { return None };
+        server.address().cloned()
+    }
+
+    /// Scans the master that owns the key `of_master`.
+    fn pages(&self, of_master: LockKey, prefix: &str) -> Pages<'_> {
+        let literal = |c: char| if "*?[]\\".contains(c) { format!("\\{c}") } else { c.to_string() };
+        let pattern = prefix.chars().map(literal).collect::<String>() + "*";
+        // The state is the next cursor, and the server that has returned it.
+        let next_page = move |state: Option<(String, Option<Address>)>| {
+            let (of_master, pattern) = (of_master.clone(), pattern.clone());
+            async move {
+                let Some((cursor, earlier)) = state else { return Ok(None) };
+                let (next, keys) = self.page(&of_master, &pattern, &cursor).await?;
+                let server = self.address_of(&of_master);
+                // After a failover, the cursor of the former master would skip keys of the new one.
+                if cursor != START && server != earlier {
+                    return Ok(Some((keys, Some((START.to_owned(), server)))));
+                }
+                Ok(Some((keys, (next != START).then_some((next, server)))))
+            }
+        };
+        stream::try_unfold(Some((START.to_owned(), None)), next_page).boxed()
+    }
+
+    /// Returns the next cursor, and the keys of one `SCAN`.
+    async fn page(
+        &self,
+        of_master: &LockKey,
+        pattern: &str,
+        cursor: &str,
+    ) -> Result<(String, Vec<LockKey>), StoreError> {
+        // Each `SCAN` examines about 1,000 keys, which blocks Redis for only about a millisecond.
+        let scan = ["SCAN", cursor, "MATCH", pattern, "COUNT", "1000"];
+        let reply =
+            self.router.run(of_master, SCAN_COMMAND_TIMEOUT, &Request::new(Command::Queries(&[&scan]))).await;
+        let reply = reply.map_err(|error| self.scan_error(error))?;
+        let (next, found): (String, Vec<Vec<u8>>) = from_redis_value(reply.value.clone())
+            .map_err(|_| self.scan_error(reply.unexpected("a reply")))?;
+        Ok((next, found.into_iter().filter_map(LockKey::stored).collect()))
     }
 
     /// Returns one key for each master. `SCAN` has no key of its own, so the router needs these
@@ -77,10 +171,34 @@ impl RedisStore {
         if topology.advice().is_some() {
             return Err(StoreError::new(StoreErrorKind::NoPermission, topology.state()));
         }
-        // These keys only select a master, so they need no prefix. A hash tag in the prefix would
-        // put them all into one slot, and the other masters would not be scanned.
-        let any_key = || LockKey::without_escaping(OwnerToken::random().as_str()).ok();
-        Ok(self.router.cluster().map_or(keys, |cluster| cluster.key_of_each_master(any_key)))
+        Ok(self.router.cluster().map_or(keys, |cluster| selectors(cluster)))
+    }
+
+    /// Resolves as soon as the store knows the masters of a cluster, and otherwise never.
+    /// `key_of_each_master` provokes a redirect by reading keys, and would wait for all of these
+    /// reads, even for those that are redirected to a silent master.
+    async fn masters_after_redirect(&self) -> Vec<LockKey> {
+        loop {
+            sleep(REDIRECT_CHECK_EVERY).await;
+            if let Some(cluster) = self.router.cluster()
+                && cluster.learn(SCAN_COMMAND_TIMEOUT).await.is_ok()
+            {
+                return selectors(cluster);
+            }
+        }
+    }
+
+    /// A cluster that is down redirects no command, so the router would never leave the URL's single
+    /// server. Its nodes still report their slots, and answer `SCAN`.
+    async fn masters_without_redirect(&self) -> Option<Vec<LockKey>> {
+        let Router::One(server, router, slot_map) = &self.router else { return None };
+        let cluster = Cluster::new(
+            vec![server.connector().clone()],
+            Arc::clone(server.reconnects()),
+            Arc::clone(slot_map),
+        );
+        cluster.learn(SCAN_COMMAND_TIMEOUT).await.ok()?;
+        Some(selectors(router.get_or_init(|| cluster)))
     }
 
     /// Returns whether the URL's single server is a cluster node, switching the router to cluster
@@ -123,4 +241,10 @@ impl RedisStore {
         };
         error.in_step("SCAN").with_advice(Some(advice))
     }
+}
+
+/// Returns one key for each master. These keys only select a master, so they need no prefix. A hash
+/// tag in the prefix would put them all into one slot, and the other masters would not be scanned.
+fn selectors(cluster: &Cluster) -> Vec<LockKey> {
+    cluster.key_of_each_master(|| LockKey::without_escaping(OwnerToken::random().as_str()).ok())
 }
