@@ -1,17 +1,90 @@
-//! `locks digest`: the digest that logs show instead of a key. It needs no Redis.
+//! The digest that logs show instead of a key, and the command `locks digest`.
 
-use tower_redis_lock::{LockKey, Locker};
+use std::fmt;
+
+use tower_redis_lock::{LockKey, MemoryStore};
 
 use crate::escapes::{from_url, readings};
-use crate::hint::list_command;
 use crate::length::is_too_long;
 use crate::output::{errln, outln};
+use crate::prefix::Prefix;
+use crate::redis::Redis;
 use crate::spellings::without;
 use crate::text::{key_text, name_invisible, other_key_text};
+use crate::{Result, Status};
+
+/// Such as `ab632bf33712a4a8`, or `ab632bf33712a4a8/2` for the second place of a semaphore.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Digest {
+    /// 16 hexadecimal digits. All places of a semaphore have the same.
+    digits: String,
+    place: Option<u8>,
+}
+
+impl Digest {
+    /// The digest of a key that Redis has below the prefix.
+    pub(crate) fn of(redis: &Redis, key: &LockKey) -> Self {
+        let stored = [redis.prefix.as_bytes(), key.as_bytes()].concat();
+        let place = as_place(&stored).and_then(|(whole, number)| Some((redis.prefix.strip(whole)?, number)));
+        let (whole, place) = place.map_or((key.clone(), None), |(whole, number)| (whole, Some(number)));
+        Self { digits: redis.locker.shown_key(&whole), place }
+    }
+
+    /// Reads a digest, which may be copied from a log together with the name of its field.
+    pub(crate) fn parse(text: &[u8]) -> Option<Self> {
+        let is_padding = |c: char| c.is_whitespace() || "\"'=:,".contains(c);
+        let text = str::from_utf8(text).ok()?.trim_matches(is_padding);
+        let text = text.trim_start_matches("key").trim_start_matches(is_padding);
+        let (digits, place) = match text.split_once('/') {
+            Some((digits, number)) => (digits, Some(number.parse().ok()?)),
+            None => (text, None),
+        };
+        let is_digest = digits.len() == 16 && digits.bytes().all(|byte| byte.is_ascii_hexdigit());
+        is_digest.then(|| Self { digits: digits.to_ascii_lowercase(), place })
+    }
+
+    /// Whether a log line with this digest can mean the `stored` lock. Without a number, it can mean
+    /// each place. The first place is stored like an ordinary lock.
+    pub(crate) fn covers(&self, stored: &Self) -> bool {
+        self.digits == stored.digits && self.place.is_none_or(|place| place == stored.place.unwrap_or(1))
+    }
+}
+
+impl fmt::Display for Digest {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.place {
+            Some(place) => write!(f, "{}/{place}", self.digits),
+            None => f.write_str(&self.digits),
+        }
+    }
+}
+
+/// If `stored` is an additional place, returns the stored key of its semaphore, and its number.
+///
+/// After `PREFIXplace:NUMBER:`, such a name has one of three forms, which put it into the cluster slot
+/// of the semaphore's key: `KEY:`, `{KEY}` or `{DIGITS}KEY}`. `KEY` has the prefix too.
+fn as_place(stored: &[u8]) -> Option<(&[u8], u8)> {
+    fn split(text: &[u8], separator: u8) -> Option<(&[u8], &[u8])> {
+        let at = text.iter().position(|&byte| byte == separator)?;
+        Some((&text[..at], &text[at + 1..]))
+    }
+    // The service's prefix may be longer than the one that the operator gave.
+    (0..stored.len()).find_map(|length| {
+        let (prefix, rest) = stored.split_at(length);
+        let (number, rest) = split(rest.strip_prefix(b"place:")?, b':')?;
+        let whole = match rest {
+            [key @ .., b':'] => key,
+            [b'{', inner @ .., b'}'] => split(inner, b'}').map_or(inner, |(_digits, key)| key),
+            _ => return None,
+        };
+        whole.starts_with(prefix).then_some((whole, str::from_utf8(number).ok()?.parse().ok()?))
+    })
+}
 
 /// Prints the digest of `key` as it is given. Only Redis could show which spelling the operator
 /// means, so the other spellings go to stderr.
-pub(crate) fn digest(locker: &Locker, prefix: &str, key: &LockKey) {
+pub(crate) fn digest(prefix: &Prefix, key: &LockKey) -> Result<Status> {
+    let locker = prefix.locker(MemoryStore::new()).build()?;
     let digest_of =
         |other: &LockKey| format!("digest of {} is {}", other_key_text(key, other), locker.shown_key(other));
     for reading in readings(key) {
@@ -42,29 +115,9 @@ pub(crate) fn digest(locker: &Locker, prefix: &str, key: &LockKey) {
         );
     }
     name_invisible(key);
-    name_digest(key);
+    if let Some(digest) = Digest::parse(key.as_bytes()) {
+        errln!("{digest} looks like a digest from a log or /debug/locks. `locks show` finds its lock.");
+    }
     outln!("{}", locker.shown_key(key));
-}
-
-/// If `text` looks like a digest, says how to find its key, and returns `true`.
-pub(crate) fn name_digest(text: &LockKey) -> bool {
-    let Some(digest) = readings(text).into_iter().find(is_digest) else { return false };
-    let is_place = digest.as_bytes().contains(&b'/');
-    errln!(
-        "{} looks like a digest from a log or /debug/locks, but this command needs the key. While the \
-         lock is held, `{}` shows its key beside its digest{}.",
-        key_text(&digest),
-        list_command(),
-        if is_place { ", if you add --inspect with the holder's address" } else { "" }
-    );
-    true
-}
-
-/// A digest has 16 hexadecimal digits. For an additional place of a limit, `/2` or the like follows.
-fn is_digest(text: &LockKey) -> bool {
-    let Ok(text) = str::from_utf8(text.as_bytes()) else { return false };
-    // A log has the name of the field before the digest.
-    let text = text.trim().trim_start_matches("key=");
-    let (digits, place) = text.split_once('/').unwrap_or((text, "1"));
-    digits.len() == 16 && digits.bytes().all(|byte| byte.is_ascii_hexdigit()) && place.parse::<u8>().is_ok()
+    Ok(Status::Complete)
 }

@@ -3,11 +3,12 @@
 use tokio::time::timeout;
 use tower_redis_lock::RedisStore;
 
-use crate::TIMEOUT;
+use crate::Status;
 use crate::output::outln;
+use crate::redis::{Redis, TIMEOUT};
 
-/// Prints the diagnosis and ends the process, with 1 if locks cannot work or allow two holders.
-pub(crate) async fn doctor(store: &RedisStore, prefix: &str) -> ! {
+pub(crate) async fn doctor(redis: &Redis) -> Status {
+    let (store, prefix) = (&redis.store, &*redis.prefix);
     let diagnosis = store.diagnose(prefix).await;
     outln!("{diagnosis}");
     // The search reads all keys of the database. It is optional, so it may fail or take too long.
@@ -17,7 +18,7 @@ pub(crate) async fn doctor(store: &RedisStore, prefix: &str) -> ! {
         outln!("{:16}an instance holds a lock with the prefix {stray:?}", "prefix");
         outln!("{:16}-> It does not exclude instances with {prefix:?}: correct its prefix.", "");
     }
-    std::process::exit(diagnosis.error().is_some().into())
+    if diagnosis.error().is_some() { Status::LocksCannotWork } else { Status::Complete }
 }
 
 /// The beginning of a stored key that has the prefix with a stray newline, space or quote.

@@ -4,16 +4,16 @@ use clap::CommandFactory;
 use clap::parser::ValueSource;
 use tower_redis_lock::LockKey;
 
-use crate::Options;
+use crate::digest::Digest;
+use crate::length::is_too_long;
+use crate::options::Options;
+use crate::redis::Redis;
 use crate::text::key_text;
 
-pub(crate) fn list_command() -> String {
-    format!("locks list{}", given_options())
-}
-
-pub(crate) fn show_command(key: &LockKey) -> String {
-    let (word, options) = (quoted(&key_text(key)), given_options());
-    if key.as_bytes().starts_with(b"-") {
+pub(crate) fn show_command(redis: &Redis, key: &LockKey) -> String {
+    let text = if is_too_long(key) { Digest::of(redis, key).to_string() } else { key_text(key) };
+    let (word, options) = (quoted(&text), given_options());
+    if text.starts_with('-') {
         format!("locks show{options} -- {word}")
     } else {
         format!("locks show {word}{options}")

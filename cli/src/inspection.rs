@@ -5,46 +5,88 @@ use std::error::Error;
 use std::iter::successors;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use http_body_util::{BodyExt, Empty};
 use hyper::Uri;
 use hyper::body::Bytes;
-use hyper::http::uri::InvalidUri;
 use hyper_util::client::legacy::Client;
 use hyper_util::rt::TokioExecutor;
 use serde_json::Value;
+use tokio::time::timeout;
+use tower_redis_lock::store::OwnerToken;
 
-use crate::Result;
+use crate::digest::Digest;
 use crate::escapes::unescaped;
-use crate::output::outln;
+use crate::output::{errln, outln};
 use crate::text::{shown, shown_key};
+use crate::{Result, Status};
+
+/// For all requests to one instance, including DNS. The page needs no Redis, so only a process that
+/// is frozen or overloaded takes this long. `--help` states it.
+const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Where the guide and the examples mount the page.
 const USUAL_PATH: &str = "/debug/locks";
 
-/// Reads a URL, which may lack `http://`.
-pub(crate) fn url(text: &str) -> std::result::Result<Uri, InvalidUri> {
-    let text = text.trim();
-    let has_scheme =
-        text.split_once("://").is_some_and(|(scheme, _)| scheme.chars().all(char::is_alphabetic));
-    if has_scheme { text.parse() } else { format!("http://{text}").parse() }
-}
-
 /// How many digits of a token an instance shows.
-pub(crate) const TOKEN_SHOWN: usize = 8;
+const TOKEN_SHOWN: usize = 8;
 
-/// The digest of each lock of an instance, and how long it is held, by the beginning of its token.
-pub(crate) async fn ages_at(url: Uri) -> Result<HashMap<String, (String, Duration)>> {
-    let page = inspection(url).await?;
-    let age = |lock: &Value| {
-        let token = lock["token"].as_str()?.get(..TOKEN_SHOWN)?;
-        let held_for = Duration::from_millis(lock["held_ms"].as_u64()?);
-        Some((token.to_owned(), (digest_or_key(lock["key"].as_str()?), held_for)))
-    };
-    Ok(page["held"].as_array().into_iter().flatten().filter_map(age).collect())
+/// What an instance says about a lock that it holds.
+pub(crate) struct Inspected {
+    /// The digest or the key, as the instance's log shows it.
+    pub(crate) logged: String,
+    pub(crate) held_for: Duration,
 }
 
-pub(crate) async fn hot(url: Uri) -> Result<()> {
-    let page = inspection(url).await?;
+/// How long the instances have held their locks.
+#[derive(Default)]
+pub(crate) struct Ages {
+    by_token: HashMap<String, Inspected>,
+    /// Why some ages are missing.
+    gaps: Vec<String>,
+}
+
+impl Ages {
+    /// Asks all instances concurrently.
+    pub(crate) async fn ask(instances: &[String]) -> Self {
+        let mut ages = Self::default();
+        for answer in join_all(instances.iter().map(|url| inspection(url))).await {
+            match answer {
+                Ok((name, page)) => ages.add(&name, &page),
+                Err(error) => ages.gaps.push(error.to_string()),
+            }
+        }
+        ages
+    }
+
+    fn add(&mut self, name: &str, page: &Value) {
+        let entry = |lock: &Value| {
+            let token = lock["token"].as_str()?.get(..TOKEN_SHOWN)?;
+            let held_for = Duration::from_millis(lock["held_ms"].as_u64()?);
+            Some((token.to_owned(), Inspected { logged: digest_or_key(lock["key"].as_str()?), held_for }))
+        };
+        let held = page["held"].as_array().map(Vec::as_slice).unwrap_or_default();
+        self.by_token.extend(held.iter().filter_map(entry));
+        if let Some(total) = page["held_total"].as_u64().filter(|&total| total > held.len() as u64) {
+            self.gaps.push(format!("{name} shows only the {} oldest of its {total} locks", held.len()));
+        }
+    }
+
+    pub(crate) fn of(&self, token: &OwnerToken, digest: &Digest) -> Option<&Inspected> {
+        let lock = self.by_token.get(token.as_str().get(..TOKEN_SHOWN)?)?;
+        // Among 100,000 locks, two tokens can begin with the same digits.
+        Digest::parse(lock.logged.as_bytes()).is_none_or(|logged| logged.covers(digest)).then_some(lock)
+    }
+
+    pub(crate) fn warn_of_gaps(&self) {
+        for gap in &self.gaps {
+            errln!("warning: HELD FOR lacks locks of an instance: {gap}");
+        }
+    }
+}
+
+pub(crate) async fn hot(url: &str) -> Result<Status> {
+    let (_, page) = inspection(url).await?;
     outln!("{:>6}  {:16}  LOCK", "COUNT", "DIGEST");
     for (lock, keys) in page["hot_keys"].as_object().into_iter().flatten() {
         for hot in keys.as_array().into_iter().flatten() {
@@ -53,7 +95,7 @@ pub(crate) async fn hot(url: Uri) -> Result<()> {
             outln!("{:>6}  {key:16}  {lock}", count.unwrap_or_default());
         }
     }
-    Ok(())
+    Ok(Status::Complete)
 }
 
 /// With `KeyDisplay::Plain`, the page has a key instead of a digest, with the escapes of a log.
@@ -61,8 +103,41 @@ fn digest_or_key(text: &str) -> String {
     shown_key(&unescaped(text.as_bytes()))
 }
 
-/// The page at `url`. If the URL has no path, the page can be at the root or at the usual path.
-async fn inspection(url: Uri) -> Result<Value> {
+/// The name of an instance for messages, and its page.
+async fn inspection(text: &str) -> Result<(String, Value)> {
+    let url = url(text)?;
+    let name = name_of(&url);
+    let page = timeout(TIMEOUT, find_page(url)).await;
+    let page = page.map_err(|_| format!("cannot read {name}: no answer within {TIMEOUT:?}"))??;
+    Ok((name, page))
+}
+
+/// Reads a URL, which may lack `http://`. The error does not repeat it, because of its password.
+fn url(text: &str) -> Result<Uri> {
+    let text = text.trim().trim_matches(['"', '\'']);
+    let has_scheme =
+        text.split_once("://").is_some_and(|(scheme, _)| scheme.chars().all(char::is_alphabetic));
+    let text = if has_scheme { text.to_owned() } else { format!("http://{text}") };
+    let url: Uri = text.parse().map_err(|error| {
+        format!("the URL of an instance is invalid ({error}): write it as 10.0.0.7:3000{USUAL_PATH}")
+    })?;
+    // If a password contains `/`, `?` or `#`, its beginning is taken for the host and the port.
+    if text.matches('@').count() > url.authority().map_or(0, |start| start.as_str().matches('@').count()) {
+        return Err("the URL of an instance has an @ after its host: write / ? # @ in a password or a \
+            query as %2F %3F %23 %40"
+            .into());
+    }
+    Ok(url)
+}
+
+/// The URL without the two places that may contain a password: before its host, and in its query.
+fn name_of(url: &Uri) -> String {
+    let host = url.authority().and_then(|authority| authority.as_str().rsplit('@').next());
+    format!("{}{}", host.unwrap_or_default(), url.path())
+}
+
+/// If the URL has no path, the page can be at the root or at the usual path.
+async fn find_page(url: Uri) -> Result<Value> {
     let page = page_at(&url).await;
     if page.is_ok() || url.path() != "/" {
         return page;
@@ -74,19 +149,19 @@ async fn inspection(url: Uri) -> Result<Value> {
 }
 
 async fn page_at(url: &Uri) -> Result<Value> {
-    // The URL may contain a password, before its host or in its query.
-    let host = url.authority().and_then(|authority| authority.as_str().rsplit('@').next());
-    let name = format!("{}{}", host.unwrap_or_default(), url.path());
-    let client = Client::builder(TokioExecutor::new()).build_http::<Empty<Bytes>>();
-    let response = client.get(url.clone()).await.map_err(|error| {
+    let name = name_of(url);
+    let unreadable = |error: &(dyn Error + 'static)| {
         // hyper's own message names only the step that has failed.
-        let cause = successors(Some(&error as &dyn Error), |&error| error.source()).last();
-        format!("cannot read {name}: {}", cause.unwrap_or(&error))
-    })?;
+        let cause = successors(Some(error), |&error| error.source()).last();
+        format!("cannot read {name}: {}", cause.unwrap_or(error))
+    };
+    let client = Client::builder(TokioExecutor::new()).build_http::<Empty<Bytes>>();
+    let response = client.get(url.clone()).await.map_err(|error| unreadable(&error))?;
     if !response.status().is_success() {
         return Err(format!("{name} answers {}", response.status()).into());
     }
-    match serde_json::from_slice::<Value>(&response.into_body().collect().await?.to_bytes()) {
+    let body = response.into_body().collect().await.map_err(|error| unreadable(&error))?;
+    match serde_json::from_slice::<Value>(&body.to_bytes()) {
         Ok(page) if page["held"].is_array() => Ok(page),
         _ => Err(format!("{name} is not the page of an InspectService").into()),
     }

@@ -10,23 +10,20 @@
 //!
 //! `NAME` is escaped, and so contains no colon. `TICK` is in milliseconds since 1970.
 
-use std::collections::BTreeSet;
+use tower_redis_lock::{KeyError, LockKey};
 
-use tower_redis_lock::store::StoreError;
-use tower_redis_lock::{KeyError, LockKey, RedisStore};
-
-const NAMED: &[u8] = b"job::";
+pub(crate) const NAMED: &str = "job::";
 const KEYED: &[u8] = b"job:::";
 
 /// The name of the job whose runs hold `key`, with its escapes. `None` for a job with a key.
 pub(crate) fn name_of(key: &[u8]) -> Option<&[u8]> {
-    key.strip_prefix(NAMED).filter(|name| !name.contains(&b':'))
+    key.strip_prefix(NAMED.as_bytes()).filter(|name| !name.contains(&b':'))
 }
 
 /// The keys of the jobs that `text` can name: as the program spells the name, or with its escapes.
 pub(crate) fn keys_of_name(text: &LockKey) -> Vec<LockKey> {
     let Ok(name) = str::from_utf8(text.as_bytes()) else { return Vec::new() };
-    let escaped = LockKey::exact([NAMED, text.as_bytes()].concat()).ok();
+    let escaped = LockKey::exact([NAMED.as_bytes(), text.as_bytes()].concat()).ok();
     let escaped = escaped.filter(|key| name_of(key.as_bytes()).is_some() && name.contains('%'));
     [Some(LockKey::of_job(name)), escaped].into_iter().flatten().collect()
 }
@@ -56,12 +53,11 @@ fn job_of(key: &[u8]) -> Option<&[u8]> {
     (last == "record" || last.parse::<u64>().is_ok()).then_some(job)
 }
 
-/// The key of each job that has a record, or a name and a holder.
-pub(crate) async fn scan(store: &RedisStore, prefix: &str) -> Result<BTreeSet<LockKey>, StoreError> {
-    let stored = store.scan(&format!("{prefix}job::")).await?;
-    let jobs = stored.iter().filter_map(|stored| match &stored.as_bytes()[prefix.len()..] {
-        key if name_of(key).is_some() => Some(key),
-        key => job_of(key).filter(|_| key.ends_with(b":record")),
-    });
-    Ok(jobs.filter_map(|job| LockKey::exact(job).ok()).collect())
+/// The key of a job, if `key` is its record, or is the key of a job with a name.
+pub(crate) fn job_named_by(key: &LockKey) -> Option<LockKey> {
+    let job = match key.as_bytes() {
+        key if name_of(key).is_some() => key,
+        key => job_of(key).filter(|_| key.ends_with(b":record"))?,
+    };
+    LockKey::exact(job).ok()
 }

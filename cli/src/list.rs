@@ -1,84 +1,109 @@
-//! `locks list`: all locks below the prefix, and none of the other keys there.
+//! `locks list`: all locks below the prefix, and none of the library's other keys there.
 
-use std::collections::HashMap;
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
 
-use futures_util::{StreamExt, stream};
-use hyper::Uri;
-use tower_redis_lock::store::{LockStore, OwnerToken, StoreErrorKind};
-use tower_redis_lock::{Holder, LockKey, Locker, RedisStore};
+use serde::Serialize;
+use tower_redis_lock::store::OwnerToken;
+use tower_redis_lock::{Holder, LockKey};
 
-use crate::inspection::{TOKEN_SHOWN, ages_at};
+use crate::digest::Digest;
+use crate::inspection::{Ages, Inspected};
 use crate::job_keys::is_mark_or_record;
-use crate::length::is_too_long;
+use crate::json::{self, LockFields, millis};
+use crate::options::Format;
 use crate::output::{errln, outln};
-use crate::prefix::Prefix;
-use crate::text::{key_text, seconds, shown, time_left};
-use crate::{AT_A_TIME, Result, TIMEOUT};
+use crate::redis::Redis;
+use crate::text::{UNREAD, key_text, seconds, time_left};
+use crate::{Result, Status};
 
-pub(crate) async fn list(
-    store: &RedisStore,
-    prefix: &Prefix,
-    inspect: Vec<Uri>,
-    locker: &Locker,
-) -> Result<()> {
-    let mut ages = HashMap::new();
-    for url in inspect {
-        ages.extend(ages_at(url).await?);
-    }
-    let mut keys = store.scan(prefix).await?;
-    keys.retain(|stored| !is_mark_or_record(&stored.as_bytes()[prefix.len()..]));
-    let read = async |stored: LockKey| (store.holder(&stored, TIMEOUT).await, stored);
-    let mut holders = stream::iter(keys).map(read).buffer_unordered(AT_A_TIME);
-    let mut rows = Vec::new();
-    while let Some((holder, stored)) = holders.next().await {
-        let holder = match holder {
-            Err(error) if error.kind() == StoreErrorKind::WrongType => None,
-            holder => holder?,
-        };
-        // Otherwise, it was released or is not a lock.
-        let (Some(holder), Ok(key)) = (holder, LockKey::exact(&stored.as_bytes()[prefix.len()..])) else {
-            continue;
-        };
-        if !is_lock(&shown(stored.as_bytes()), &holder) {
-            continue;
-        }
-        let inspected = holder.token().and_then(|token| ages.get(token.as_str().get(..TOKEN_SHOWN)?));
-        let (digest, age) = match inspected {
-            Some((digest, age)) => (digest.clone(), Some(*age)),
-            // Logs show a digest of the whole key. It is unknown if the key was shortened or is an
-            // additional place of a limit.
-            None if !is_too_long(&key) && !key.as_bytes().starts_with(b"place:") => {
-                (locker.shown_key(&key), None)
-            }
-            None => ("-".to_owned(), None),
-        };
-        rows.push((age, digest, key_text(&key), holder));
-    }
-    rows.sort_by(|a, b| b.0.cmp(&a.0).then_with(|| a.2.cmp(&b.2)));
-    outln!("{:16}  {:>9}  {:>9}  {:32}  HOLDER", "DIGEST", "TIME LEFT", "HELD FOR", "KEY");
-    if rows.is_empty() {
-        errln!("{}", prefix.qualify("No lock was found."));
-        prefix.print_if_given();
-    }
-    for (age, digest, key, holder) in rows {
-        let held_for = age.map_or_else(|| "-".to_owned(), seconds);
-        outln!("{digest:16}  {:>9}  {held_for:>9}  {key:32}  {holder}", time_left(&holder));
-    }
-    Ok(())
+struct Row<'a> {
+    key: LockKey,
+    /// `None` if the key could not be read.
+    holder: Option<Holder>,
+    digest: Digest,
+    inspected: Option<&'a Inspected>,
 }
 
-/// Queues, fencing counters and the cache of `orders` are strings too. The name alone does not
+pub(crate) async fn list(redis: &Redis, instances: &[String], format: Format) -> Result<Status> {
+    let read = async |key: LockKey| {
+        if is_mark_or_record(key.as_bytes()) {
+            return None;
+        }
+        let holder = match redis.string(&key).await {
+            Ok(Some(holder)) => Some(holder),
+            // The lock was released, or the key is not a lock.
+            Ok(None) => return None,
+            Err(_) => None,
+        };
+        let stored = [redis.prefix.as_bytes(), key.as_bytes()].concat();
+        is_lock(&String::from_utf8_lossy(&stored), holder.as_ref()).then_some((key, holder))
+    };
+    let (locks, ages) = tokio::join!(redis.scan("", read), Ages::ask(instances));
+    let row = |(key, holder): (LockKey, Option<Holder>)| {
+        let digest = Digest::of(redis, &key);
+        let inspected = holder.as_ref().and_then(|holder| ages.of(holder.token()?, &digest));
+        Row { key, holder, digest, inspected }
+    };
+    let mut rows: Vec<_> = locks?.into_iter().map(row).collect();
+    rows.sort_by_cached_key(|row| (Reverse(row.inspected.map(|lock| lock.held_for)), row.key.clone()));
+
+    if format.json {
+        print_json(redis, &rows)?;
+    } else {
+        print_table(&rows);
+    }
+    // After the rows, where a long list does not hide them.
+    if rows.is_empty() {
+        errln!("No lock was found.");
+        redis.prefix.print();
+    }
+    ages.warn_of_gaps();
+    redis.warn_of_failures();
+    Ok(redis.status())
+}
+
+fn print_table(rows: &[Row<'_>]) {
+    outln!("{:16}  {:>9}  {:>9}  {:32}  HOLDER", "DIGEST", "TIME LEFT", "HELD FOR", "KEY");
+    for Row { key, holder, digest, inspected } in rows {
+        let (logged, held_for) = match inspected {
+            Some(lock) => (lock.logged.clone(), seconds(lock.held_for)),
+            None => (digest.to_string(), "-".to_owned()),
+        };
+        let [left, holder] = match holder {
+            Some(holder) => [time_left(holder), holder.to_string()],
+            None => [UNREAD; 2].map(str::to_owned),
+        };
+        outln!("{logged:16}  {left:>9}  {held_for:>9}  {:32}  {holder}", key_text(key));
+    }
+}
+
+fn print_json(redis: &Redis, rows: &[Row<'_>]) -> Result<()> {
+    #[derive(Serialize)]
+    struct Listed {
+        #[serde(flatten)]
+        lock: LockFields,
+        held_ms: Option<i128>,
+    }
+    let listed = |row: &Row<'_>| Listed {
+        lock: LockFields::new(redis, &row.key, row.holder.as_ref()),
+        held_ms: row.inspected.map(|lock| millis(lock.held_for)),
+    };
+    json::print(redis, redis.status(), BTreeMap::from([("locks", Vec::from_iter(rows.iter().map(listed)))]))
+}
+
+/// Queues and fencing counters are strings too. If the value is known, the name alone does not
 /// decide, because an application may lock a key such as `queue:mail`.
-fn is_lock(stored: &str, holder: &Holder) -> bool {
+fn is_lock(stored: &str, holder: Option<&Holder>) -> bool {
     // A value that is too long for a token can be a long queue.
-    let Some(value) = holder.token().map(OwnerToken::as_str) else { return !stored.contains("queue:") };
+    let value = holder.and_then(Holder::token).map(OwnerToken::as_str);
     // A queue begins with the number of its format.
-    let is_queue = stored.contains("queue:") && value.starts_with("2 ");
-    let is_data =
-        (stored.starts_with("fence:") || stored.contains("cache:catalog:")) && value.parse::<u64>().is_ok();
+    let is_queue = stored.contains("queue:") && value.is_none_or(|value| value.starts_with("2 "));
+    let is_counter = stored.starts_with("fence:") && value.is_none_or(|value| value.parse::<u64>().is_ok());
     // With a prefix that is shorter than the service's, the keys of jobs begin further right. Another
     // program can have such a name too, but its token does not begin with 32 hexadecimal digits.
+    let is_hexadecimal = |digits: &str| digits.bytes().all(|byte| byte.is_ascii_hexdigit());
     let is_of_job = stored.match_indices("job::").any(|(at, _)| is_mark_or_record(&stored.as_bytes()[at..]))
-        && value.get(..32).is_some_and(|digits| digits.bytes().all(|byte| byte.is_ascii_hexdigit()));
-    !is_queue && !is_data && !is_of_job
+        && value.is_none_or(|value| value.get(..32).is_some_and(is_hexadecimal));
+    !is_queue && !is_counter && !is_of_job
 }

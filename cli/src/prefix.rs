@@ -2,42 +2,40 @@
 
 use std::ops::Deref;
 
+use tower_redis_lock::store::LockStore;
+use tower_redis_lock::{LockKey, Locker, LockerBuilder};
+
+use crate::options::refuse;
 use crate::output::errln;
 
-/// The prefix of the example `orders`.
-const DEFAULT: &str = "orders:";
-const ADVICE: &str = "If the service has another one, set --prefix or LOCK_PREFIX.";
-
-pub(crate) struct Prefix {
-    text: String,
-    is_assumed: bool,
-}
+pub(crate) struct Prefix(String);
 
 impl Prefix {
-    pub(crate) fn new(given: Option<String>) -> Self {
-        let is_assumed = given.is_none();
-        let mut text = given.unwrap_or_else(|| DEFAULT.to_owned());
-        if text.ends_with(|last: char| last.is_ascii_alphanumeric()) {
-            text.push(':'); // as `Locker` does
-        }
-        Self { text, is_assumed }
+    /// Ends the process if no prefix is given. An empty one is valid, because a service may have none.
+    pub(crate) fn required(given: Option<&str>) -> Self {
+        let Some(text) = given else {
+            refuse(
+                "the key prefix is missing: set --prefix or LOCK_PREFIX to the second argument of \
+                 Locker::new in the service, such as shop:prod:",
+            )
+        };
+        // As `Locker` does.
+        let separator = if text.ends_with(|last: char| last.is_ascii_alphanumeric()) { ":" } else { "" };
+        Self(format!("{text}{separator}"))
     }
 
-    /// Returns an answer such as "order:42 is free". If the prefix was assumed, the answer itself
-    /// says so, because an operator or a script may not read stderr.
-    pub(crate) fn qualify(&self, answer: &str) -> String {
-        if self.is_assumed {
-            format!("{answer} (assumed prefix: {:?}. {ADVICE})", self.text)
-        } else {
-            answer.to_owned()
-        }
+    /// The service decides the prefix, so any is allowed. `doctor` reports a stray character in it.
+    pub(crate) fn locker(&self, store: impl LockStore) -> LockerBuilder {
+        Locker::builder(store, &self.0).allow_any_prefix()
     }
 
-    /// Prints a prefix that the operator has set, because it may have a typo.
-    pub(crate) fn print_if_given(&self) {
-        if !self.is_assumed {
-            errln!("The prefix is {:?}. {ADVICE}", self.text);
-        }
+    /// The key without the prefix, if `stored` has it.
+    pub(crate) fn strip(&self, stored: &[u8]) -> Option<LockKey> {
+        LockKey::exact(stored.strip_prefix(self.as_bytes())?).ok()
+    }
+
+    pub(crate) fn print(&self) {
+        errln!("The prefix is {:?}. If the service has another one, set --prefix or LOCK_PREFIX.", self.0);
     }
 }
 
@@ -45,6 +43,6 @@ impl Deref for Prefix {
     type Target = str;
 
     fn deref(&self) -> &str {
-        &self.text
+        &self.0
     }
 }

@@ -1,63 +1,111 @@
 //! `locks show`: one lock or one scheduled job.
 
-use tower_redis_lock::{LockKey, Locker};
+use serde::Serialize;
+use tower_redis_lock::store::OwnerToken;
+use tower_redis_lock::{Holder, LockKey};
 
-use crate::Result;
+use crate::digest::Digest;
 use crate::escapes::readings;
 use crate::job_keys::{keys_of_name, name_of};
 use crate::job_state::Job;
+use crate::json::{self, JobFields, LockFields};
+use crate::options::Format;
 use crate::output::{errln, outln};
-use crate::prefix::Prefix;
-use crate::spellings::{explain_free, has_record, meant};
-use crate::text::{ago, date, key_text, shown, time_left};
+use crate::redis::Redis;
+use crate::spellings::{Meant, caveat, explain_free, has_record, meant};
+use crate::text::{UNREAD, key_text, shown, time_left};
+use crate::{Result, Status};
 
-pub(crate) async fn show(prefix: &Prefix, locker: &Locker, given: LockKey) -> Result<()> {
-    let key = meant(locker, prefix, given.clone()).await?;
-    let mut holder = locker.holder(&key).await?;
-    let is_job = (holder.is_some() && name_of(key.as_bytes()).is_some()) || has_record(locker, &key).await?;
-    if is_job || holder.is_some() {
-        for named in readings(&given).iter().flat_map(keys_of_name) {
-            if named != key && has_record(locker, &named).await? {
-                errln!("A job has this name too. Its key is {}.", key_text(&named));
-            }
+#[derive(Serialize)]
+struct Shown<'a> {
+    #[serde(flatten)]
+    lock: LockFields,
+    held: Option<bool>,
+    token: Option<&'a str>,
+    job: Option<JobFields>,
+}
+
+pub(crate) async fn show(redis: &Redis, given: LockKey, format: Format) -> Result<Status> {
+    let key = match meant(redis, given.clone()).await? {
+        Meant::Key(key) => key,
+        Meant::UnknownDigest(digest) => return show_unknown(redis, &digest, format),
+    };
+    let read = redis.holder(&key).await;
+    let is_held = matches!(read, Ok(Some(_)));
+    let is_job = (is_held && name_of(key.as_bytes()).is_some()) || has_record(redis, &key).await;
+    let job = if is_job { Some(Job::read(redis, &key).await) } else { None };
+    let (holder, status) = match &job {
+        Some(job) => {
+            (job.holder.clone(), if job.is_complete() { Status::Complete } else { Status::Incomplete })
+        }
+        // A held lock is the whole answer, even if a master with other spellings has failed.
+        None => (read?, if is_held { Status::Complete } else { redis.status() }),
+    };
+
+    let is_found = is_job || is_held;
+    if format.json {
+        let shown = Shown {
+            lock: LockFields::new(redis, &key, holder.as_ref()),
+            held: job.as_ref().is_none_or(|job| !job.is_holder_unread).then_some(holder.is_some()),
+            token: holder.as_ref().and_then(Holder::token).map(OwnerToken::as_str),
+            job: job.as_ref().map(|job| JobFields::new(&key, job)),
+        };
+        json::print(redis, status, shown)?;
+    } else if is_found {
+        print_lines(redis, &key, holder.as_ref(), job.as_ref());
+    } else {
+        outln!("{} is free{}", key_text(&key), caveat(redis));
+    }
+    if is_found {
+        name_other_job(redis, &given, &key).await;
+    } else {
+        explain_free(redis, &key).await;
+    }
+    redis.warn_of_failures();
+    Ok(status)
+}
+
+pub(crate) fn show_unknown(redis: &Redis, digest: &Digest, format: Format) -> Result<Status> {
+    if format.json {
+        let shown =
+            Shown { lock: LockFields::without_key(digest), held: Some(false), token: None, job: None };
+        json::print(redis, Status::Complete, shown)?;
+    } else {
+        outln!("no held lock has the key or digest {digest}");
+    }
+    redis.prefix.print();
+    Ok(Status::Complete)
+}
+
+async fn name_other_job(redis: &Redis, given: &LockKey, shown: &LockKey) {
+    for named in readings(given).iter().flat_map(keys_of_name) {
+        if named != *shown && has_record(redis, &named).await {
+            errln!("A job has this name too. Its key is {}.", key_text(&named));
         }
     }
-    let job = if is_job { Some(Job::read(locker, &key).await?) } else { None };
-    if let Some(job) = &job {
-        holder.clone_from(&job.holder);
-    } else if holder.is_none() {
-        outln!("{}", prefix.qualify(&format!("{} is free", key_text(&key))));
-        explain_free(locker, prefix, &key).await;
-        return Ok(());
-    }
+}
 
-    outln!("key        {}", key_text(&key));
-    outln!("digest     {}", locker.shown_key(&key));
-    match &holder {
+fn print_lines(redis: &Redis, key: &LockKey, holder: Option<&Holder>, job: Option<&Job>) {
+    outln!("key        {}", key_text(key));
+    outln!("digest     {}", Digest::of(redis, key));
+    match holder {
         Some(holder) => outln!("holder     {holder}\ntime left  {}", time_left(holder)),
+        None if job.is_some_and(|job| job.is_holder_unread) => outln!("holder     {UNREAD}"),
         None => outln!("holder     none"),
     }
-    if let Some(job) = &job {
-        print_job(job);
+    if let Some(job) = job {
+        let [tick, tries, since, success] = job.record_texts();
+        outln!("job state  {}", job.state_text());
+        for (name, value) in [("tick", tick), ("tries", tries), ("since", since)] {
+            if let Some(value) = value {
+                outln!("{name:9}  {value}");
+            }
+        }
+        outln!("succeeded  {}", success.as_deref().unwrap_or("-"));
     }
-    match holder.as_ref().map(|holder| holder.token()) {
+    match holder.map(Holder::token) {
         Some(Some(token)) => outln!("token      {}", shown(token.as_str().as_bytes())),
         Some(None) => outln!("token      unknown: the value is not a lock"),
         None => {}
-    }
-    Ok(())
-}
-
-fn print_job(job: &Job) {
-    for (name, value) in [
-        ("job state", Some(job.state_text())),
-        ("tick", job.tick.map(date)),
-        ("tries", job.tries.map(|tries| tries.to_string())),
-        ("since", job.since.map(ago)),
-        ("succeeded", Some(job.success.map_or_else(|| "-".to_owned(), date))),
-    ] {
-        if let Some(value) = value {
-            outln!("{name:9}  {value}");
-        }
     }
 }

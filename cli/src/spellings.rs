@@ -1,38 +1,81 @@
-//! Finds the lock or the job that an operator means by the text of a key.
+//! Finds the lock or the job that an operator means by the text of a key, or by a digest.
 
-use futures_util::future::try_join_all;
-use tower_redis_lock::store::StoreErrorKind;
-use tower_redis_lock::{LockKey, Locker};
+use futures_util::future::join_all;
+use tower_redis_lock::LockKey;
 
 use crate::Result;
-use crate::digest::name_digest;
+use crate::digest::Digest;
 use crate::escapes::{from_url, readings};
-use crate::job_keys::{keys_of_name, record_key};
-use crate::length::{is_too_long, refuse_as_too_long};
+use crate::job_keys::{job_named_by, keys_of_name, record_key};
+use crate::length::{TOO_LONG, is_too_long};
+use crate::options::refuse;
 use crate::output::errln;
 use crate::prefix::Prefix;
+use crate::redis::Redis;
 use crate::text::{key_text, name_invisible, other_key_text};
 
-pub(crate) fn without(prefix: &str, key: &LockKey) -> Option<LockKey> {
-    LockKey::exact(key.as_bytes().strip_prefix(prefix.as_bytes()).filter(|_| !prefix.is_empty())?).ok()
+pub(crate) enum Meant {
+    /// The key of the lock or job that the text names. Otherwise the text without its prefix: that
+    /// key is free or could not be read, so the caller has to read it.
+    Key(LockKey),
+    /// Each master was searched for this digest, and none has its lock.
+    UnknownDigest(Digest),
 }
 
-/// The key that the operator means: that of the lock or job which `text` names, or else a free one.
-pub(crate) async fn meant(locker: &Locker, prefix: &str, text: LockKey) -> Result<LockKey> {
-    if let Some(key) = find(locker, prefix, &text).await? {
-        name_other_spelling(prefix, &text, &key);
-        return Ok(key);
+pub(crate) fn without(prefix: &Prefix, key: &LockKey) -> Option<LockKey> {
+    prefix.strip(key.as_bytes()).filter(|_| !prefix.is_empty())
+}
+
+pub(crate) async fn meant(redis: &Redis, text: LockKey) -> Result<Meant> {
+    if let Some(key) = find(redis, &text).await? {
+        name_other_spelling(&redis.prefix, &text, &key);
+        return Ok(Meant::Key(key));
     }
-    let free = without(prefix, &text).unwrap_or(text);
-    if is_too_long(&free) {
-        refuse_as_too_long();
+    if let Some(digest) = readings(&text).iter().find_map(|reading| Digest::parse(reading.as_bytes())) {
+        return find_digest(redis, digest).await;
     }
-    Ok(free)
+    let plain = without(&redis.prefix, &text).unwrap_or(text);
+    if is_too_long(&plain) {
+        // The message below calls the key free, which needs a successful read.
+        for reading in readings(&plain) {
+            redis.holder(&reading).await?;
+        }
+        refuse(&format!(
+            "if a log or a tool added the escapes or quotes, the key is free. Otherwise, {TOO_LONG}"
+        ));
+    }
+    Ok(Meant::Key(plain))
+}
+
+/// A digest cannot be reversed, so this compares it with each stored key. The record of a job stands
+/// for the job's key, which is free between its runs.
+async fn find_digest(redis: &Redis, digest: Digest) -> Result<Meant> {
+    let compare = async |key: LockKey| {
+        let mut keys = [job_named_by(&key), Some(key)].into_iter().flatten();
+        keys.find_map(|key| Some((Digest::of(redis, &key), key)).filter(|(stored, _)| digest.covers(stored)))
+    };
+    let mut found = redis.scan("", compare).await.map_err(|error| {
+        format!("{digest} looks like a digest, and the search for its key failed: {error}")
+    })?;
+    found.sort();
+    found.dedup();
+    if found.is_empty() && !redis.is_complete() {
+        redis.warn_of_failures();
+        return Err(
+            format!("the digest {digest} was not found, but a part of Redis could not be searched").into()
+        );
+    }
+    let [(_, key), others @ ..] = &found[..] else { return Ok(Meant::UnknownDigest(digest)) };
+    if !others.is_empty() {
+        let others: Vec<_> = others.iter().map(|(digest, _)| digest.to_string()).collect();
+        errln!("Other places of this semaphore are held too: {}", others.join(" "));
+    }
+    Ok(Meant::Key(key.clone()))
 }
 
 /// Warns if `key` differs from the `given` text by more than the prefix. The operator may mean a free
 /// key, and would otherwise release another lock without noticing.
-fn name_other_spelling(prefix: &str, given: &LockKey, key: &LockKey) {
+fn name_other_spelling(prefix: &Prefix, given: &LockKey, key: &LockKey) {
     if key == given || without(prefix, given).as_ref() == Some(key) {
         return;
     }
@@ -42,9 +85,9 @@ fn name_other_spelling(prefix: &str, given: &LockKey, key: &LockKey) {
 
 /// The lock or job that `text` names. Backslashes, quotes and the escapes of a URL are removed only
 /// if the text, as it is given, names none.
-async fn find(locker: &Locker, prefix: &str, text: &LockKey) -> Result<Option<LockKey>> {
+async fn find(redis: &Redis, text: &LockKey) -> Result<Option<LockKey>> {
     for reading in readings(text).into_iter().chain(from_url(text)) {
-        if let Some(key) = named_by(locker, prefix, &reading).await? {
+        if let Some(key) = named_by(redis, &reading).await? {
             return Ok(Some(key));
         }
     }
@@ -54,19 +97,19 @@ async fn find(locker: &Locker, prefix: &str, text: &LockKey) -> Result<Option<Lo
 /// The lock or job that `key` names. A key that is copied from Redis has the prefix, one that is
 /// copied from a request lacks its escapes, and the name of a job stands for the key of its runs.
 /// These are considered only if the key, as it is given, is free and belongs to no job.
-async fn named_by(locker: &Locker, prefix: &str, key: &LockKey) -> Result<Option<LockKey>> {
-    let given: Vec<_> = [Some(key.clone()), without(prefix, key)].into_iter().flatten().collect();
+async fn named_by(redis: &Redis, key: &LockKey) -> Result<Option<LockKey>> {
+    let given: Vec<_> = [Some(key.clone()), without(&redis.prefix, key)].into_iter().flatten().collect();
     for key in &given {
-        if locker.holder(key).await?.is_some() || has_record(locker, key).await? {
+        if exists(redis, key).await || has_record(redis, key).await {
             return Ok(Some(key.clone()));
         }
     }
     let mut others: Vec<_> = given.iter().flat_map(escaped_spellings).chain(keys_of_name(key)).collect();
     others.sort();
     others.dedup();
-    let mut found = matching(&others, async |key| exists(locker, key).await).await?;
+    let mut found = matching(&others, async |key| exists(redis, key).await).await;
     if found.is_empty() {
-        found = matching(&others, async |key| has_record(locker, key).await).await?;
+        found = matching(&others, async |key| has_record(redis, key).await).await;
     }
     match &found[..] {
         [] => Ok(None),
@@ -78,35 +121,37 @@ async fn named_by(locker: &Locker, prefix: &str, key: &LockKey) -> Result<Option
     }
 }
 
+/// Ends the statement that a key is free. It is a part of the result, because the operator may mean
+/// a key that was not read, and a script may not show stderr.
+pub(crate) fn caveat(redis: &Redis) -> &'static str {
+    if redis.is_complete() { "" } else { ", but another spelling of it, or its job, could not be read" }
+}
+
 /// Prints why a key may be free although the operator expects a lock.
-pub(crate) async fn explain_free(locker: &Locker, prefix: &Prefix, key: &LockKey) {
+pub(crate) async fn explain_free(redis: &Redis, key: &LockKey) {
     if let Some(visible) = name_invisible(key)
-        && let Ok(Some(visible)) = find(locker, prefix, &visible).await
-        && exists(locker, &visible).await.unwrap_or(false)
+        && let Ok(Some(visible)) = find(redis, &visible).await
+        && exists(redis, &visible).await
     {
         errln!("Did you mean {}? That key is held.", key_text(&visible));
     }
-    let looks_like_digest = name_digest(key);
-    // Only one digest in 2,000 has no letter, so such a text is more likely an id with a wrong prefix.
-    if !looks_like_digest || key.as_bytes().iter().all(u8::is_ascii_digit) {
-        prefix.print_if_given();
-    }
+    redis.prefix.print();
 }
 
-async fn matching(keys: &[LockKey], test: impl AsyncFn(&LockKey) -> Result<bool>) -> Result<Vec<LockKey>> {
-    let results = try_join_all(keys.iter().map(|key| test(key))).await?;
-    Ok(keys.iter().zip(results).filter(|(_, matches)| *matches).map(|(key, _)| key.clone()).collect())
+async fn matching(keys: &[LockKey], test: impl AsyncFn(&LockKey) -> bool) -> Vec<LockKey> {
+    let results = join_all(keys.iter().map(|key| test(key))).await;
+    keys.iter().zip(results).filter(|(_, matches)| *matches).map(|(key, _)| key.clone()).collect()
 }
 
-async fn exists(locker: &Locker, key: &LockKey) -> Result<bool> {
-    match locker.holder(key).await {
-        Err(error) if error.kind() == StoreErrorKind::WrongType => Ok(false),
-        holder => Ok(holder?.is_some()),
-    }
+/// `false` if the key cannot be read: one failed master must not hide a lock on another. `redis`
+/// remembers the failure.
+async fn exists(redis: &Redis, key: &LockKey) -> bool {
+    matches!(redis.holder(key).await, Ok(Some(_)))
 }
 
-pub(crate) async fn has_record(locker: &Locker, key: &LockKey) -> Result<bool> {
-    exists(locker, &record_key(key)?).await
+pub(crate) async fn has_record(redis: &Redis, key: &LockKey) -> bool {
+    let Ok(record) = record_key(key) else { return false };
+    exists(redis, &record).await
 }
 
 /// Each colon doubles the number of keys to read, so later ones count as text of the last part.

@@ -8,6 +8,9 @@ use tower_redis_lock::{Holder, LockKey};
 
 use crate::output::errln;
 
+/// Stands for a value that could not be read from Redis.
+pub(crate) const UNREAD: &str = "?";
+
 pub(crate) fn key_text(key: &LockKey) -> String {
     shown_key(key.as_bytes())
 }
@@ -53,7 +56,7 @@ fn escaped(bytes: &[u8]) -> String {
 }
 
 /// Control characters, line separators, and characters that change the direction of text.
-fn changes_the_layout(c: char) -> bool {
+pub(crate) fn changes_the_layout(c: char) -> bool {
     c.is_control()
         || matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }

@@ -2,6 +2,7 @@ FROM rust:1.100-slim-trixie AS build
 WORKDIR /src
 COPY Cargo.toml Cargo.lock ./
 COPY src src
+COPY cli cli
 COPY examples examples
 COPY benches benches
 COPY tests tests

@@ -1,12 +1,14 @@
+//! `list`, `show`, `release` and `doctor` on servers that answer.
+
+use std::collections::BTreeSet;
 use std::num::NonZeroU8;
-use std::process::Command;
 
 use axum::Router;
 use test_support::cluster::Cluster;
+use test_support::doubles::key;
 use test_support::eventually::{eventually, secs};
 use test_support::guards::Guards;
 use test_support::lockers::{builder_on, tolerant, tolerant_locker};
-use test_support::process::Process;
 use test_support::redis_server::RedisServer;
 use test_support::sentinels::Sentinel;
 use tower_redis_lock::inspect::InspectService;
@@ -14,13 +16,7 @@ use tower_redis_lock::store::OwnerToken;
 use tower_redis_lock::telemetry::KeyDisplay;
 use tower_redis_lock::{LockKey, OwnerLabel, RedisStore};
 
-use super::{command, failure, output};
-
-pub(super) fn locks(redis: &RedisServer, arguments: &[&str]) -> Command {
-    let mut locks = command("locks");
-    locks.env("REDIS_URL", redis.url()).env("LOCK_PREFIX", "shop").args(arguments);
-    locks
-}
+use crate::{command, failure, locks, output, start};
 
 #[tokio::test]
 async fn show_command_accepts_the_keys_printed_by_the_list_command() {
@@ -31,8 +27,10 @@ async fn show_command_accepts_the_keys_printed_by_the_list_command() {
     let order = LockKey::from_parts(["order", "42"]).unwrap();
     let name = LockKey::from_parts(["o'neil", "é"]).unwrap();
     let long = LockKey::from_parts(["x".repeat(300)]).unwrap();
+    // The additional places of a key with braces have two other forms.
+    let [tagged, brace] = ["{eu}:1", "eu}"].map(|text| key(text).at_most(NonZeroU8::new(2).unwrap()));
     let mut guards = Vec::new();
-    for key in [&order, &export, &export, &name, &long] {
+    for key in [&order, &export, &export, &name, &long, &tagged, &tagged, &brace, &brace] {
         guards.push(locker.acquire_unsupervised(key).await.unwrap());
     }
     // Of another service.
@@ -49,30 +47,24 @@ async fn show_command_accepts_the_keys_printed_by_the_list_command() {
         let columns: Vec<_> = line.split_whitespace().collect();
         let [digest, _, "s", _, "s", key, _, "shop-1"] = columns[..] else { panic!("{line}") };
         assert!(guards.iter().any(|guard| guard.held().key().as_bytes().ends_with(key.as_bytes())), "{line}");
-        if key.len() < 256 {
-            let shown = output(&mut locks(&redis, &["show", key])).await;
-            assert!(shown[2].ends_with("shop-1"), "{shown:?}");
+        for text in [key, digest].into_iter().filter(|text| text.len() < 256) {
+            let shown = output(&mut locks(&redis, &["show", text])).await;
+            assert!(shown[0].ends_with(key) && shown[2].ends_with("shop-1"), "{shown:?}");
         }
-        assert!(digest.len() >= 16, "{line}");
     }
 
-    // Without an inspection, the digests of additional places and of shortened keys are unknown.
-    let digests = |list: &[String]| -> Vec<String> {
-        let digest = |line: &String| line.split([' ', '/']).next().unwrap().to_owned();
-        list[1..].iter().map(digest).collect()
+    // The instance has reported the digests above. Without it, the tool has to derive the same ones,
+    // even for additional places and shortened keys.
+    let digests = |list: &[String]| -> BTreeSet<String> {
+        list[1..].iter().map(|line| line.split(' ').next().unwrap().replace("/1", "")).collect()
     };
-    let (inspected, plain) = (digests(&list), digests(&output(&mut locks(&redis, &["list"])).await));
-    assert!(
-        plain.iter().all(|digest| digest == "-" || inspected.contains(digest)),
-        "{plain:?}, {inspected:?}"
-    );
-    assert_eq!(plain.iter().filter(|digest| *digest == "-").count(), 2, "{plain:?}");
+    assert_eq!(digests(&output(&mut locks(&redis, &["list"])).await), digests(&list));
 }
 
 #[tokio::test]
 async fn release_command_frees_a_lock_with_the_token_printed_by_the_show_command() {
     let redis = RedisServer::start().await;
-    for value in ["a'b", r#"{"owner": "db\\1"}"#, "é"] {
+    for value in ["a'b", r#"{"owner": "db\\1"}"#, "é", "line\n"] {
         let () = redis.command(&["SET", "shop:order:42", value]).await;
         let shown = output(&mut locks(&redis, &["show", "order:42"])).await;
         let token = shown.iter().find_map(|line| line.strip_prefix("token")).unwrap().trim_start();
@@ -98,7 +90,7 @@ async fn release_command_fails_with_the_wrong_token() {
     let redis = RedisServer::start().await;
     let () = redis.command(&["SET", "shop:order:42", "token"]).await;
     let mut release = locks(&redis, &["release", "order:42", "other", "--yes"]);
-    let mut release = Process::start(&mut release, "build it with: cargo build --examples");
+    let mut release = start(&mut release);
     assert!(!release.wait_exit(secs(60)).await.success());
     release.stderr.until("order:42 is held under another token").await;
 }
@@ -108,7 +100,7 @@ async fn doctor_command_reports_config_problems_and_fails_only_if_locking_cannot
     let redis = RedisServer::start_with(&["--maxmemory", "1gb", "--maxmemory-policy", "allkeys-lru"]).await;
     let () = redis.command(&["ACL", "SETUSER", "default", "-time"]).await;
     redis.rival_takes("shop:order:1").await;
-    let mut doctor = Process::start(&mut locks(&redis, &["doctor"]), "build it with: cargo build --examples");
+    let mut doctor = start(&mut locks(&redis, &["doctor"]));
     assert_eq!(doctor.wait_exit(secs(60)).await.code(), Some(1));
     doctor.stdout.until("cannot work: server: the server evicts keys").await;
     let () = redis.command(&["CONFIG", "SET", "maxmemory-policy", "noeviction"]).await;
@@ -132,7 +124,7 @@ async fn doctor_command_reports_config_problems_and_fails_only_if_locking_cannot
     }
     assert_eq!(redis.keys("*").await.len(), 1);
     let () = redis.command(&["ACL", "SETUSER", "default", "-evalsha", "-eval"]).await;
-    let mut doctor = Process::start(&mut locks(&redis, &["doctor"]), "build it with: cargo build --examples");
+    let mut doctor = start(&mut locks(&redis, &["doctor"]));
     assert_eq!(doctor.wait_exit(secs(60)).await.code(), Some(1));
     doctor.stdout.until("cannot work").await;
 }
@@ -159,7 +151,7 @@ async fn list_command_shows_all_locks_for_standalone_sentinel_and_cluster_urls()
                     .unwrap(),
             );
         }
-        let list = output(command("locks").args(["list", "--redis-url", &url, "--prefix", &prefix])).await;
+        let list = output(command().args(["list", "--redis-url", &url, "--prefix", &prefix])).await;
         assert_eq!(list.iter().filter(|line| line.contains(" order:")).count(), 30, "{url}: {list:#?}");
     }
 }
@@ -202,7 +194,7 @@ async fn doctor_command_blames_the_disk_after_a_failed_redis_snapshot() {
     std::fs::create_dir(format!("{folder}/blocked")).unwrap();
     let () = redis.command(&["BGSAVE"]).await;
     eventually("the failure", secs(30), async || redis.try_command::<()>(&["DEL", "k"]).await.is_err()).await;
-    let mut doctor = Process::start(&mut locks(&redis, &["doctor"]), "build it with: cargo build --examples");
+    let mut doctor = start(&mut locks(&redis, &["doctor"]));
     assert_eq!(doctor.wait_exit(secs(60)).await.code(), Some(1));
     doctor.stdout.until("-> Redis cannot write to its disk").await;
 }

@@ -6,17 +6,9 @@ use test_support::doubles::key;
 use test_support::guards::Guards;
 use test_support::lockers::patient_locker;
 use test_support::redis_server::RedisServer;
-use test_support::running::Running;
 use tower_redis_lock::inspect::InspectService;
 
-use super::locks::locks;
-use super::{failure, output};
-
-async fn serve(app: Router) -> (u16, Running<()>) {
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let port = listener.local_addr().unwrap().port();
-    (port, Running::start(async move { axum::serve(listener, app).await.unwrap() }))
-}
+use crate::{failure, locks, output, serve};
 
 #[tokio::test]
 async fn cli_finds_the_inspect_endpoint_from_an_address_without_scheme_or_path() {

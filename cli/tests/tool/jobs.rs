@@ -17,8 +17,7 @@ use test_support::redis_server::RedisServer;
 use test_support::running::Running;
 use tower_redis_lock::{LockKey, Locker, OwnerLabel, RedisStore, Schedule};
 
-use super::locks::locks;
-use super::output;
+use crate::{locks, output};
 
 /// Two ticks, a day apart, and their dates.
 const OLD: u64 = 1_700_000_000_000;

@@ -1,24 +1,30 @@
 //! `locks list` shows all locks and nothing else, or says why it cannot.
 
+use std::collections::BTreeSet;
+use std::process::Command;
+
+use futures_util::future::join_all;
+use futures_util::{StreamExt, TryStreamExt};
 use test_support::doubles::key;
 use test_support::eventually::{eventually, secs};
 use test_support::front::{Verdict, front};
 use test_support::lockers::tolerant;
-use test_support::process::Process;
+use test_support::process::output_of;
 use test_support::redis_server::RedisServer;
 use test_support::running::Running;
+use test_support::sentinels::Sentinels;
 use test_support::twemproxy::Twemproxy;
+use tower_redis_lock::store::LockStore;
 use tower_redis_lock::{Locker, RedisStore};
 
-use super::locks::locks;
-use super::{command, failure, output};
+use crate::{PROGRAM, failure, locks, locks_at, output, run, start};
 
 fn listed_keys(list: &[String]) -> Vec<&str> {
     list[1..].iter().map(|line| line[40..].split(' ').next().unwrap()).collect()
 }
 
 #[tokio::test]
-async fn list_command_omits_wait_queues_fencing_counters_and_cached_values() {
+async fn list_command_omits_wait_queues_and_fencing_counters() {
     let redis = RedisServer::start().await;
     let instance = || {
         let settings = tolerant().max_wait(secs(60)).build().unwrap();
@@ -36,7 +42,6 @@ async fn list_command_omits_wait_queues_fencing_counters_and_cached_values() {
         }
     }
     eventually("the queues", secs(30), async || redis.keys("shop:queue:*shop:*").await.len() == 4).await;
-    let () = redis.command(&["SET", "shop:cache:catalog:1", "1798280000000000"]).await;
 
     let list = output(&mut locks(&redis, &["list"])).await;
     assert_eq!(listed_keys(&list), ["order:1", "order:2", "queue:mail", "{eu}:3"]);
@@ -50,29 +55,8 @@ async fn cli_prints_the_key_prefix_if_it_finds_no_lock() {
     redis.rival_takes("shop:order:1").await;
     for arguments in [&["list"][..], &["show", "order:1"], &["release", "order:1", "token", "--yes"]] {
         let mut locks = locks(&redis, arguments);
-        let locks = Process::start(locks.env("LOCK_PREFIX", "shpo"), "build it with: cargo build --examples");
+        let locks = start(locks.env("LOCK_PREFIX", "shpo"));
         locks.stderr.until(r#"The prefix is "shpo:""#).await;
-    }
-}
-
-#[tokio::test]
-async fn cli_says_that_it_assumed_the_default_prefix_if_none_was_given() {
-    const NOTE: &str = r#"assumed prefix: "orders:". If the service has another one, set --prefix"#;
-    let redis = RedisServer::start().await;
-    redis.rival_takes("shop:order:1").await;
-    for arguments in
-        [&["show", "order:1"][..], &["release", "order:1", "x"], &["release", "order:1", "x", "--yes"]]
-    {
-        let mut locks = locks(&redis, arguments);
-        let assumed = output(locks.env_remove("LOCK_PREFIX")).await;
-        assert!(assumed[0].contains(NOTE), "{assumed:?}");
-        let given = output(locks.args(["--prefix", "orders:"])).await;
-        assert!(!given[0].contains("assumed"), "{given:?}");
-    }
-    for command in ["list", "jobs"] {
-        let mut locks = locks(&redis, &[command]);
-        let locks = Process::start(locks.env_remove("LOCK_PREFIX"), "build it with: cargo build --examples");
-        locks.stderr.until(NOTE).await;
     }
 }
 
@@ -89,7 +73,7 @@ async fn list_command_fails_with_advice_if_redis_scan_is_unavailable() {
         (&refusing, "has no SCAN: use the URL of each server behind it"),
         (&format!("redis://app:secret@{}", redis.addr()), "use an administrator's account"),
     ] {
-        let error = failure(command("locks").args(["list", "--redis-url", url])).await;
+        let error = failure(&mut locks_at(url, &["list"])).await;
         assert!(error.contains(advice) && !error.contains("NoScript"), "{error}");
     }
 }
@@ -122,4 +106,49 @@ async fn scan_always_finds_a_lock_on_a_cluster_master_that_owns_only_one_slot() 
         }
     }
     assert_eq!(listed_keys(&output(&mut locks(&large, &["list"])).await), ["order:1"]);
+}
+
+#[tokio::test]
+async fn list_reads_each_lock_once_and_shows_its_progress_only_on_a_terminal() {
+    let redis = RedisServer::start().await;
+    let fill =
+        "for i = 1, 11000 do redis.call('SET', (i % 11 == 0 and 'shop:' or 'other:') .. i, 'token') end";
+    let () = redis.command(&["EVAL", fill, "0"]).await;
+    let piped = run(&mut locks(&redis, &["list"])).await;
+    assert_eq!((piped.code, piped.stdout.len(), &*piped.stderr), (0, 1001, ""));
+    let calls = redis.calls().await;
+    assert!(calls["pttl"] == 1000 && calls["scan"] <= 12, "{calls:?}");
+
+    // `script` gives the program a terminal. The result goes elsewhere.
+    let mut terminal = Command::new("script");
+    terminal.args(["-qec", r#""$PROGRAM" list >/dev/null"#, "/dev/null"]).env("PROGRAM", PROGRAM);
+    let shown = output_of(terminal.env("REDIS_URL", redis.url()).env("LOCK_PREFIX", "shop")).stdout;
+    let shown = String::from_utf8(shown).unwrap();
+    assert!(shown.contains("keys searched") && shown.ends_with("   \r"), "{shown:?}");
+}
+
+#[tokio::test]
+async fn scan_of_a_master_that_is_replaced_after_the_first_pages_still_finds_each_key() {
+    let group = Sentinels::start().await;
+    let fill = "for i = 1, 10000 do redis.call('SET', 'shop:' .. i, 'token') end";
+    let () = group.master.command(&["EVAL", fill, "0"]).await;
+    eventually("the replicas", secs(30), async || {
+        join_all(group.replicas.iter().map(|replica| replica.get("shop:10000")))
+            .await
+            .iter()
+            .all(Option::is_some)
+    })
+    .await;
+    let store = RedisStore::new(&format!("redis+sentinel://{}/m", group.hosts())).unwrap();
+    let (_, mut pages) = store.scan_masters("shop:").await.unwrap().remove(0);
+    let mut keys = pages.by_ref().take(5).try_concat().await.unwrap();
+    group.fail_over().await;
+    let promoted = group.promoted().await;
+    // Only the new master reveals this key, so the store has switched when it finds the key.
+    promoted.rival_takes("switched").await;
+    let () = group.master.command(&["ACL", "SETUSER", "default", "resetkeys"]).await;
+    let has_switched = async || matches!(store.holder(&key("switched"), secs(10)).await, Ok(Some(_)));
+    eventually("the new master", secs(60), has_switched).await;
+    keys.extend(pages.try_concat().await.unwrap());
+    assert_eq!(BTreeSet::from_iter(keys).len(), 10_000);
 }

@@ -11,7 +11,7 @@ use test_support::redis_server::RedisServer;
 use test_support::running::Running;
 use tower_redis_lock::inspect::InspectService;
 
-use super::locks::locks;
+use crate::locks;
 
 /// As in `locks list | head` after `head` has ended.
 fn closed_pipe() -> PipeWriter {

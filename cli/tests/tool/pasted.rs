@@ -3,7 +3,6 @@
 use std::process::Command;
 
 use axum::Router;
-use test_support::examples::example;
 use test_support::guards::Guards;
 use test_support::lockers::{builder_on, tolerant, tolerant_locker};
 use test_support::process::output_of;
@@ -12,8 +11,7 @@ use tower_redis_lock::inspect::InspectService;
 use tower_redis_lock::telemetry::KeyDisplay;
 use tower_redis_lock::{LockKey, Locker, RedisStore};
 
-use super::locks::locks;
-use super::{command, failure, output};
+use crate::{command, failure, folder, locks, output, run};
 
 /// Keys that a log, `redis-cli` or a shell treats specially, each with the form that `list` prints.
 const KEYS: [(&[u8], &str); 15] = [
@@ -52,7 +50,7 @@ fn field<'a>(shown: &'a str, name: &str) -> &'a str {
 
 /// `digest` on a port where no Redis listens.
 fn digest(text: &str) -> (String, String) {
-    let mut digest = command("locks");
+    let mut digest = command();
     digest.env("REDIS_URL", "redis://127.0.0.1:1").env("LOCK_PREFIX", "shop");
     streams(digest.args(["digest", "--", text]))
 }
@@ -215,7 +213,7 @@ async fn token_that_ends_with_a_space_is_printed_as_release_needs_it() {
 fn paste_hint(message: &str, variables: &[(&str, &str)]) -> String {
     let hint = &message[message.find("`locks ").unwrap() + 1..message.rfind('`').unwrap()];
     let mut shell = Command::new("/bin/sh");
-    shell.env_clear().env("PATH", example("locks").parent().unwrap()).env("HOME", "/home");
+    shell.env_clear().env("PATH", folder()).env("HOME", "/home");
     streams(shell.envs(variables.iter().copied()).args(["-c", hint])).0
 }
 
@@ -242,7 +240,7 @@ async fn hint_repeats_the_options_of_the_command_but_no_password() {
     let () = redis.command(&["ACL", "SETUSER", "ops", "on", ">hunter2", "~*", "+@all"]).await;
     let release = async |url: &str, key: &str| {
         let options = ["--redis-url", url, "release", "--prefix", "my shop", "--yes", "--", key, "other"];
-        failure(command("locks").args(options)).await
+        failure(command().args(options)).await
     };
     for key in ["1", "-1"] {
         assert_eq!(field(&paste_hint(&release(&redis.url(), key).await, &[]), "key"), key);
@@ -252,21 +250,46 @@ async fn hint_repeats_the_options_of_the_command_but_no_password() {
 }
 
 #[tokio::test]
-async fn digest_in_place_of_a_key_is_pointed_out_with_a_command_that_shows_the_key() {
+async fn digest_from_a_log_line_shows_its_lock_or_fails_if_the_user_may_not_scan() {
     let redis = RedisServer::start().await;
     let (locker, order) = (tolerant_locker(&redis.url(), "shop"), key(b"order:42"));
     let _guard = locker.acquire_unsupervised(&order).await.unwrap();
     let logged = locker.shown_key(&order);
-    for text in [logged.clone(), format!("{logged}/2"), format!("\"{logged}\""), format!("key={logged}\n")] {
-        for arguments in [&["show", &text][..], &["release", &text, "token", "--yes"], &["digest", &text]] {
-            let (_, notes) = streams(&mut locks(&redis, arguments));
-            assert!(notes.contains("looks like a digest") && !notes.contains("prefix"), "{notes}");
-            assert_eq!(notes.contains("--inspect"), text.ends_with("/2"), "{notes}");
-            let list = paste_hint(&notes, &[("REDIS_URL", &redis.url()), ("LOCK_PREFIX", "shop")]);
-            assert!(list.lines().any(|row| row.starts_with(&logged) && row.contains(" order:42 ")), "{list}");
-        }
+    let in_json = format!(r#""key":"{logged}","#);
+    for text in [logged.to_uppercase(), format!("{logged}/1"), format!("key={logged}\n"), in_json] {
+        assert_eq!(field(&streams(&mut locks(&redis, &["show", &text])).0, "key"), "order:42");
+        assert!(digest(&text).1.contains("looks like a digest"), "{text}");
     }
-    assert_eq!(output(&mut locks(&redis, &["show", &logged])).await, [format!("{logged} is free")]);
+    for absent in [format!("{logged}/2"), "4111111111111111".to_owned()] {
+        let (answer, notes) = streams(&mut locks(&redis, &["show", &absent]));
+        assert_eq!(answer, format!("no held lock has the key or digest {absent}\n"));
+        assert!(notes.contains("The prefix is"), "{notes}");
+    }
+
+    let () = redis.command(&["ACL", "SETUSER", "default", "-scan"]).await;
+    for arguments in [&["show", &logged][..], &["release", &logged, "token", "--yes"]] {
+        let refused = run(&mut locks(&redis, arguments)).await;
+        assert!(refused.code == 1 && refused.stdout.is_empty(), "{refused:?}");
+        assert!(refused.stderr.contains("digest") && refused.stderr.contains("administrator"), "{refused:?}");
+    }
+    // With its prefix, a key of 16 digits is no digest.
+    assert_eq!(
+        output(&mut locks(&redis, &["show", "shop:4111111111111111"])).await,
+        ["4111111111111111 is free"]
+    );
+}
+
+#[tokio::test]
+async fn digest_of_a_semaphore_whose_first_place_is_free_shows_another_place() {
+    let redis = RedisServer::start().await;
+    let (locker, export) =
+        (tolerant_locker(&redis.url(), "shop"), key(b"export").at_most(3.try_into().unwrap()));
+    let () = redis
+        .command(&["MSET", "shop:place:2:{shop:export}", "two", "shop:place:3:{shop:export}", "three"])
+        .await;
+    let logged = locker.shown_key(&export);
+    let (shown, notes) = streams(&mut locks(&redis, &["show", &logged]));
+    assert!(field(&shown, "token") == "two" && notes.contains(&format!("{logged}/3")), "{shown}{notes}");
 }
 
 #[tokio::test]
@@ -280,13 +303,6 @@ async fn held_key_of_16_digits_and_free_keys_of_other_shapes_are_not_called_dige
         assert_eq!(answer, format!("{text} is free\n"));
         assert!(notes.contains("The prefix is") && !notes.contains("digest"), "{notes}");
     }
-}
-
-#[tokio::test]
-async fn free_number_of_16_digits_gets_the_hints_for_both_a_digest_and_the_prefix() {
-    let redis = RedisServer::start().await;
-    let (_, notes) = streams(&mut locks(&redis, &["show", "4111111111111111"]));
-    assert!(notes.contains("looks like a digest") && notes.contains("The prefix is"), "{notes}");
 }
 
 #[tokio::test]

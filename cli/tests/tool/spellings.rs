@@ -5,8 +5,7 @@ use test_support::process::output_of;
 use test_support::redis_server::RedisServer;
 use tower_redis_lock::LockKey;
 
-use super::locks::locks;
-use super::{failure, output};
+use crate::{failure, locks, output};
 
 #[tokio::test]
 async fn cli_shows_and_releases_a_key_typed_with_or_without_escaping() {

@@ -7,7 +7,7 @@ use test_support::process::Process;
 use test_support::redis_server::RedisServer;
 use test_support::tls::Certificates;
 
-use super::{command, failure, output};
+use super::{command, failure};
 
 #[tokio::test]
 async fn boolean_env_variable_accepts_1_yes_true_0_and_empty() {
@@ -39,7 +39,6 @@ async fn env_options_accept_upper_case_trailing_newlines_and_empty_values() {
     let orders = orders.start().await;
     orders.ship("42", 0).await.shipped();
     assert_eq!(orders.metric("tower_lock_lease_ttl_seconds", &[]).await, 7.0);
-    output(command("locks").envs(variables).args(["list", "--redis-url", &redis.url()])).await;
 }
 
 #[tokio::test]
@@ -59,12 +58,8 @@ async fn error_for_an_invalid_tls_option_names_the_option_the_file_and_the_cause
         (&["--redis-cert", &certificate], ["--redis-cert", "--redis-key", "together"]),
         (&["--redis-server-name", "localhost:6380"], ["--redis-server-name", "host name", "port"]),
     ] {
-        for (example, arguments) in [("orders", &[][..]), ("locks", &["list"])] {
-            let mut example = command(example);
-            example.args(arguments).args(options).env("REDIS_URL", "rediss://127.0.0.1:1/");
-            let error = failure(&mut example).await;
-            assert!(words.iter().all(|word| error.contains(word)), "{words:?}: {error}");
-        }
+        let error = failure(command("orders").args(options).env("REDIS_URL", "rediss://127.0.0.1:1/")).await;
+        assert!(words.iter().all(|word| error.contains(word)), "{words:?}: {error}");
     }
 }
 

@@ -4,8 +4,6 @@ use test_support::tls::Certificates;
 
 use super::{command, failure, output};
 
-const WITH_TLS: [(&str, &[&str]); 2] = [("orders", &[]), ("locks", &["list"])];
-
 /// The forms in which deployment tools pass a key, and what the error says about each.
 fn forms(pem: &str) -> [(String, &'static str); 5] {
     let body: String = pem.lines().filter(|line| !line.starts_with('-')).collect();
@@ -28,23 +26,21 @@ async fn private_key_passed_instead_of_a_path_is_not_shown_in_errors_or_help() {
     let files = Certificates::new();
     let pem = String::from_utf8(files.read("client.key")).unwrap();
     let options = [("REDIS_KEY", "--redis-key"), ("REDIS_CERT", "--redis-cert"), ("REDIS_CA", "--redis-ca")];
-    for (example, arguments) in WITH_TLS {
-        let example = || {
-            let mut example = command(example);
-            example.args(arguments).env("REDIS_URL", "rediss://127.0.0.1:1/");
-            example.env("REDIS_CERT", files.path("client.pem")).env("REDIS_KEY", files.path("client.key"));
-            example
-        };
-        for (variable, option) in options {
-            for (value, cause) in forms(&pem) {
-                check_lacks(&pem, &output(example().env(variable, &value).arg("--help")).await.concat());
-                for error in [
-                    failure(example().env(variable, &value)).await,
-                    failure(example().args([option, &value])).await,
-                ] {
-                    check_lacks(&pem, &error);
-                    assert!(error.contains(option) && error.contains(cause), "{error}");
-                }
+    let example = || {
+        let mut example = command("orders");
+        example.env("REDIS_URL", "rediss://127.0.0.1:1/");
+        example.env("REDIS_CERT", files.path("client.pem")).env("REDIS_KEY", files.path("client.key"));
+        example
+    };
+    for (variable, option) in options {
+        for (value, cause) in forms(&pem) {
+            check_lacks(&pem, &output(example().env(variable, &value).arg("--help")).await.concat());
+            for error in [
+                failure(example().env(variable, &value)).await,
+                failure(example().args([option, &value])).await,
+            ] {
+                check_lacks(&pem, &error);
+                assert!(error.contains(option) && error.contains(cause), "{error}");
             }
         }
     }
@@ -52,11 +48,9 @@ async fn private_key_passed_instead_of_a_path_is_not_shown_in_errors_or_help() {
 
 #[tokio::test]
 async fn password_in_an_invalid_url_is_not_shown_in_errors_or_help() {
-    for (example, arguments) in
-        [("leader", &[][..]), ("worker", &[]), ("stampede", &[])].into_iter().chain(WITH_TLS)
-    {
+    for example in ["leader", "worker", "stampede", "orders"] {
         let mut example = command(example);
-        example.args(arguments).env("REDIS_URL", "redis://shop:hunter2@127.0.0.1:port/\n");
+        example.env("REDIS_URL", "redis://shop:hunter2@127.0.0.1:port/\n");
         let error = failure(&mut example).await;
         assert!(error.contains("Redis URL") && !error.contains("ConfigError"), "{error}");
         let help = output(example.arg("--help")).await.concat();

@@ -9,8 +9,9 @@ use test_support::orders_process::{Orders, RunningOrders, key_of};
 use test_support::process::output_of;
 use test_support::redis_server::RedisServer;
 use test_support::twemproxy::Twemproxy;
+use tower_redis_lock::RedisStore;
 
-use super::runbook::{blocks, shell_with_locks};
+use super::runbook::{bash, blocks};
 
 const FLUSHDB: &str = "redis.call('FLUSHDB')";
 const FLUSHALL: &str = "redis.call('FLUSHALL')";
@@ -32,8 +33,8 @@ fn quoted(text: &str) -> &str {
 }
 
 async fn run(script: &str, url: &str) -> String {
-    let mut shell = shell_with_locks(script);
-    shell.env("REDIS_URL", url).env("ADMIN_URL", url).env("LOCK_PREFIX", "orders:");
+    let mut shell = bash(script);
+    shell.env("ADMIN_URL", url).env("LOCK_PREFIX", "orders:");
     let output = tokio::task::spawn_blocking(move || output_of(&mut shell)).await.unwrap();
     assert!(output.status.success(), "{script}\n{output:?}");
     String::from_utf8(output.stdout).unwrap()
@@ -181,7 +182,8 @@ async fn semaphores_lose_locks_and_doctor_says_why_only_if_twemproxy_lacks_hash_
             let path = format!("/tenants/{tenant}/report?work_ms=5");
             join_all((0..3).map(|_| orders.http.post(&path))).await;
         }
-        let report = run(quoted("locks doctor"), &proxy.url).await;
+        // `locks doctor` prints this report.
+        let report = RedisStore::new(&proxy.url).unwrap().diagnose("orders:").await.to_string();
         let seen =
             [losses(&orders).await > 0.0, report.contains(evidence), orders.log().find(evidence).is_some()];
         assert_eq!(seen, [!has_hash_tags; 3], "{report}");

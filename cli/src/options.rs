@@ -1,0 +1,214 @@
+//! The command line. Its `--help` is the tool's manual.
+
+use std::ffi::OsString;
+
+use clap::builder::{OsStringValueParser, TypedValueParser};
+use clap::error::{ContextKind, ContextValue, ErrorKind};
+use clap::{Args, CommandFactory, Parser, Subcommand};
+use tower_redis_lock::LockKey;
+
+use crate::escapes::readings;
+use crate::length::{TOO_LONG, is_too_long};
+use crate::tls::Tls;
+
+const EXAMPLES: &str = "\
+Examples:
+  export REDIS_URL=redis://:password@host:6379 LOCK_PREFIX=shop:prod:
+  locks list --inspect 10.0.0.7:3000
+  locks show order:42
+  locks release order:42 TOKEN --yes";
+
+const MANUAL: &str = "\
+Permissions:
+  list, jobs, and a digest instead of a key need SCAN, which the Redis user of a service
+  normally lacks: run them as an administrator. Only `release --yes` changes a lock.
+
+Timeouts:
+  A request to Redis has up to 5 s, and an instance has 2 s. After a master has timed out, the
+  command reads no more keys from it. A DNS lookup of Redis that hangs can take about 30 s.
+
+Output:
+  Results go to stdout, and warnings to stderr. A table escapes control characters and bytes
+  that are not UTF-8. show and release accept a key in that form.
+
+  With --json, list, show and jobs print one object, unless they fail with status 1 or 2:
+    complete        false if the status is 3
+    failed_masters  the cluster masters that could not be read, as host:port
+  Each lock or job has these fields. A value is null if it is absent or could not be read:
+    key             the exact key, without the prefix; escaped only if it is not UTF-8
+    key_hex         the bytes of a key that is not UTF-8
+    digest          the hash that logs show instead of the key
+    holder, label   the holder as logs show it, and its label alone
+    ttl_ms          the time until the lock expires, or -1 if it has no expiry
+
+Exit status:
+  0  the result is complete, even if no lock is held or an --inspect instance has failed
+  1  the command failed, or doctor found that locks cannot work
+  2  an argument is invalid or missing
+  3  the result is incomplete, because a part of Redis could not be read
+  A reader that leaves early, as in `locks list | head`, does not change the status.";
+
+/// Show who holds which lock and how scheduled jobs have run, and release a lock by its token
+#[derive(Parser)]
+#[command(name = "locks", version, after_help = EXAMPLES, after_long_help = format!("{EXAMPLES}\n\n{MANUAL}"))]
+pub(crate) struct Options {
+    /// Prefix of the service's keys: the second argument of Locker::new. Required, except for hot
+    #[arg(long, global = true, env = "LOCK_PREFIX", help_heading = "Redis")]
+    pub(crate) prefix: Option<String>,
+
+    /// URL of Redis, as the service has it
+    ///
+    /// redis://user:password@host:6379/0       one server, or one node of a cluster
+    /// redis-cluster://host1,host2             a cluster, even if one of these nodes is down
+    /// redis+sentinel://host1,host2/mymaster   Sentinel
+    ///
+    /// For TLS, write rediss instead of redis.
+    #[arg(long, global = true, env = "REDIS_URL", value_name = "URL", help_heading = "Redis")]
+    #[arg(default_value = "redis://127.0.0.1/", hide_env_values = true, verbatim_doc_comment)]
+    pub(crate) redis_url: String,
+
+    #[command(flatten)]
+    pub(crate) tls: Tls,
+
+    #[command(subcommand)]
+    pub(crate) command: Command,
+}
+
+#[derive(Clone, Copy, Args)]
+pub(crate) struct Format {
+    /// Print one JSON object; `locks --help` lists the common fields
+    #[arg(long)]
+    pub(crate) json: bool,
+}
+
+#[derive(Subcommand)]
+pub(crate) enum Command {
+    /// List the held locks
+    ///
+    /// The list is sorted by key. With --inspect, the longest held locks come first. A string that
+    /// another program stored under the prefix is listed too, because it blocks the lock of its key.
+    ///
+    /// The command searches all keys of each master, and shows its progress on a terminal. If a
+    /// master fails, the list has the locks of the others, and the status is 3. A "?" means that
+    /// Redis named a key but refused to read it, as a cluster does while it is down.
+    ///
+    /// With --json, the array "locks" has one more field, held_ms, which needs --inspect.
+    #[command(verbatim_doc_comment)]
+    List {
+        /// Ask this instance how long it has held its locks; repeat the option for each instance
+        ///
+        /// Give its debug page, such as 10.0.0.7:3000/debug/locks, or only its host and port. An
+        /// instance that fails, or does not answer within 2 s, causes only a warning.
+        #[arg(long, value_name = "URL", verbatim_doc_comment)]
+        inspect: Vec<String>,
+        #[command(flatten)]
+        format: Format,
+    },
+    /// Show one lock and its token, or one scheduled job
+    ///
+    /// If the key is free, the command tries its other spellings, and names the one that it found.
+    ///
+    /// With --json, the object has the fields of a lock, and these: held (true, false, or null if
+    /// unknown), token, and job, which has the fields of `locks jobs --help`. If no lock has a
+    /// digest, key is null.
+    #[command(verbatim_doc_comment)]
+    Show {
+        #[command(flatten)]
+        key: Key,
+        #[command(flatten)]
+        format: Format,
+    },
+    /// Force the release of a lock if the given token holds it
+    ///
+    /// The holder's work may still be running, and the next holder's work can then overlap with it.
+    /// The command deletes the key, even if that key holds another program's data.
+    #[command(verbatim_doc_comment)]
+    Release {
+        #[command(flatten)]
+        key: Key,
+        /// The token of the lock's current holder; copy all of it from `locks show`
+        token: String,
+        /// Confirm the release; without this option, the command is a dry run
+        #[arg(long)]
+        yes: bool,
+    },
+    /// List the scheduled jobs, each with its state, its instance and its last success
+    ///
+    /// STATE describes the newest try: running, succeeded, failed, stopped (by a shutdown or the loss
+    /// of its lock) or crashed (killed or aborted). A killed run counts as running until its locks
+    /// have expired. "held" means that the job's key is held although no try is running: either by a
+    /// manual run, or briefly before or after a try.
+    ///
+    /// SINCE is when that try began or ended. BY shows whether a name or a key identifies the job.
+    /// LAST SUCCESS is the scheduled time of the latest successful run. Times are UTC.
+    ///
+    /// A job appears with its first run, and stays listed for over a week after it is removed from
+    /// the service. If a master fails, the status is 3: jobs can be missing, and a "?" marks what
+    /// could not be read or confirmed.
+    ///
+    /// With --json, the array "jobs" also has the fields name, state (without "held"), tick, tries,
+    /// since_ms, last_success, and complete, which is false if the row would have a "?".
+    #[command(verbatim_doc_comment)]
+    Jobs {
+        #[command(flatten)]
+        format: Format,
+    },
+    /// Show the most contended keys of an instance in the last 5 to 10 minutes
+    Hot {
+        /// The instance's debug page, such as 10.0.0.7:3000/debug/locks, or only its host and port
+        url: String,
+    },
+    /// Print the digest (hash) that identifies a key in logs and in /debug/locks; needs no Redis
+    Digest {
+        /// A lock key, in single quotes
+        #[arg(value_parser = OsStringValueParser::new().try_map(lock_key))]
+        key: LockKey,
+    },
+    /// Check whether locks work on a Redis server
+    ///
+    /// The status is 1 if locks cannot work, or if the server allows two holders. The check writes
+    /// keys with random names. Run it as the service's user, and again as an administrator, for
+    /// whom it also finds misspelled prefixes.
+    #[command(verbatim_doc_comment)]
+    Doctor,
+}
+
+#[derive(Args)]
+pub(crate) struct Key {
+    /// A lock key, a digest from a log, or the name of a job
+    ///
+    /// Copy a key from `locks list`, a log or redis-cli, and put it in single quotes. It may have
+    /// the prefix, and ":" instead of "%3A". For a key of over 256 bytes, give its digest.
+    #[arg(value_name = "KEY", value_parser = OsStringValueParser::new().try_map(lock_key), verbatim_doc_comment)]
+    pub(crate) text: LockKey,
+}
+
+impl Options {
+    /// As [`Parser::parse`], but an error repeats no argument that can contain a secret.
+    pub(crate) fn read() -> Self {
+        Self::try_parse().unwrap_or_else(|mut error| {
+            for kind in [ContextKind::InvalidArg, ContextKind::InvalidSubcommand, ContextKind::InvalidValue] {
+                if let Some(ContextValue::String(text)) = error.get(kind)
+                    && ["://", "@", "?", "BEGIN "].iter().any(|sign| text.contains(sign))
+                {
+                    error.insert(kind, ContextValue::String("(not shown: it may be a secret)".to_owned()));
+                    error.remove(ContextKind::Suggested);
+                }
+            }
+            error.exit()
+        })
+    }
+}
+
+/// Ends the process as an invalid argument does.
+pub(crate) fn refuse(message: &str) -> ! {
+    Options::command().error(ErrorKind::ValueValidation, message).exit()
+}
+
+/// A key need not be UTF-8.
+fn lock_key(text: OsString) -> Result<LockKey, String> {
+    let text = LockKey::exact(text.as_encoded_bytes())
+        .map_err(|error| if text.is_empty() { error.to_string() } else { TOO_LONG.to_owned() })?;
+    // Escapes can make the text of a short key too long. `meant` refuses it if it names no lock.
+    if readings(&text).iter().all(is_too_long) { Err(TOO_LONG.to_owned()) } else { Ok(text) }
+}

@@ -1,0 +1,146 @@
+//! Reads keys from Redis, and continues without a master that has failed.
+//!
+//! Each key of a silent master would cost a timeout, and a command can need thousands. So the first
+//! failure of a master stands for its other keys too.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, HashSet};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use futures_util::{StreamExt, stream};
+use tower_redis_lock::store::{StoreError, StoreErrorKind};
+use tower_redis_lock::{Holder, LockKey, LockSettings, Locker, RedisStore};
+
+use crate::Status;
+use crate::output::errln;
+use crate::prefix::Prefix;
+use crate::progress::with_progress;
+
+/// The timeout of a request. An operator also needs the answer of a slow server. `--help` states it.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How many keys or jobs are read at a time. One after the other, each would cost a round trip.
+pub(crate) const AT_A_TIME: usize = 128;
+
+/// About how many keys Redis examines for one page of [`RedisStore::scan_masters`].
+const PAGE: usize = 1000;
+
+pub(crate) struct Redis {
+    pub(crate) store: RedisStore,
+    pub(crate) locker: Locker,
+    pub(crate) prefix: Prefix,
+    /// The error of each master that has failed. Only the masters of a cluster have an address.
+    failures: RefCell<BTreeMap<Option<String>, StoreError>>,
+}
+
+impl Redis {
+    pub(crate) fn new(store: RedisStore, prefix: Prefix) -> crate::Result<Self> {
+        let settings = LockSettings::builder().command_timeout(TIMEOUT).build()?;
+        let locker = prefix.locker(store.clone()).settings(settings).build()?;
+        Ok(Self { store, locker, prefix, failures: RefCell::default() })
+    }
+
+    /// Reads `key`, which lacks the prefix. Fails immediately if its master has failed before.
+    pub(crate) async fn holder(&self, key: &LockKey) -> Result<Option<Holder>, StoreError> {
+        let master = || {
+            let stored = LockKey::exact([self.prefix.as_bytes(), key.as_bytes()].concat()).ok()?;
+            self.store.master_of(&stored)
+        };
+        if !self.is_complete()
+            && let Some(error) = self.failures.borrow().get(&master())
+            && stands_for_all_keys(error)
+        {
+            return Err(error.clone());
+        }
+        let holder = self.locker.holder(key).await;
+        if let Err(error) = &holder
+            && error.kind() != StoreErrorKind::WrongType
+        {
+            self.note_failure(master(), error);
+        }
+        holder
+    }
+
+    /// As [`holder`](Self::holder), but a value that is not a string counts as missing.
+    pub(crate) async fn string(&self, key: &LockKey) -> Result<Option<Holder>, StoreError> {
+        match self.holder(key).await {
+            Err(error) if error.kind() == StoreErrorKind::WrongType => Ok(None),
+            value => value,
+        }
+    }
+
+    /// Calls `select` once for each key that begins with the prefix and `start`, and collects its
+    /// results. The key lacks the prefix. Fails only if no master can be searched.
+    ///
+    /// `select` runs as soon as its key is found. Short locks would otherwise be gone by the time
+    /// that a large or silent master is finished.
+    pub(crate) async fn scan<T>(
+        &self,
+        start: &str,
+        select: impl AsyncFn(LockKey) -> Option<T>,
+    ) -> Result<Vec<T>, StoreError> {
+        let (seen, selected, pages) = (RefCell::new(HashSet::new()), RefCell::new(Vec::new()), Cell::new(0));
+        let read_page = async |page: Vec<LockKey>| {
+            pages.set(pages.get() + 1);
+            let mut keys = Vec::new();
+            for key in page.iter().filter_map(|stored| self.prefix.strip(stored.as_bytes())) {
+                // Redis may return a key twice.
+                if seen.borrow_mut().insert(key.clone()) {
+                    keys.push(key);
+                }
+            }
+            let reads = stream::iter(keys).map(async |key| select(key).await);
+            let results: Vec<_> = reads.buffer_unordered(AT_A_TIME).collect().await;
+            selected.borrow_mut().extend(results.into_iter().flatten());
+        };
+        let search = async {
+            let masters = self.store.scan_masters(&format!("{}{start}", &*self.prefix)).await?;
+            let scans = masters.into_iter().map(async |(master, mut pages)| {
+                while let Some(page) = pages.next().await {
+                    read_page(page.inspect_err(|error| self.note_failure(master.clone(), error))?).await;
+                }
+                Ok(())
+            });
+            let results: Vec<Result<(), StoreError>> = join_all(scans).await;
+            if pages.get() == 0 { results.into_iter().collect() } else { Ok(()) }
+        };
+        let line =
+            || format!("about {} keys searched, {} found", pages.get() * PAGE, selected.borrow().len());
+        with_progress(search, line).await?;
+        Ok(selected.into_inner())
+    }
+
+    fn note_failure(&self, master: Option<String>, error: &StoreError) {
+        let mut failures = self.failures.borrow_mut();
+        if !failures.get(&master).is_some_and(stands_for_all_keys) {
+            failures.insert(master, error.clone());
+        }
+    }
+
+    /// Whether each request has succeeded so far.
+    pub(crate) fn is_complete(&self) -> bool {
+        self.failures.borrow().is_empty()
+    }
+
+    /// The status of a result that needs each of its requests.
+    pub(crate) fn status(&self) -> Status {
+        if self.is_complete() { Status::Complete } else { Status::Incomplete }
+    }
+
+    pub(crate) fn failed_masters(&self) -> Vec<String> {
+        self.failures.borrow().keys().flatten().cloned().collect()
+    }
+
+    pub(crate) fn warn_of_failures(&self) {
+        for (master, error) in &*self.failures.borrow() {
+            let server = master.as_ref().map_or("Redis".to_owned(), |master| format!("the master {master}"));
+            errln!("warning: {server} could not be read, so its locks and jobs may be missing: {error}");
+        }
+    }
+}
+
+/// A permission can depend on the key or the command, and its refusal costs no time.
+fn stands_for_all_keys(error: &StoreError) -> bool {
+    error.kind() != StoreErrorKind::NoPermission
+}
