@@ -21,7 +21,7 @@ alone=(members upgrade timing chaos)
 checks=("${waiting[@]}" "${compiling[@]}" "${alone[@]}")
 # A release needs more.
 release_waiting=(incidents own-exporter)
-release_compiling=(licences fuzz-targets package applications pages requirements)
+release_compiling=(licences fuzz-targets package tool applications pages requirements)
 release_alone=(versions portable-clock)
 release=("${release_waiting[@]}" "${release_compiling[@]}" "${release_alone[@]}")
 

@@ -1,6 +1,9 @@
 # shellcheck shell=bash
 # The steps of tests/run.sh. Each runs in a subshell with `set -e`, in the root of the repository.
 
+# Selects the library and the tool. Built together, the tool reuses the dependencies of the library's tests.
+with_tool=(--package tower-redis-lock --package tower-redis-lock-cli)
+
 source tests/steps/tools.sh
 source tests/steps/tests.sh
 source tests/steps/outside.sh
@@ -14,7 +17,7 @@ install_programs_for() { # STEP...
       tests | timing | versions)
         programs+=("${redis[@]}" curl=curl nutcracker=nutcracker haproxy=haproxy nginx=nginx lua5.4=lua5.4)
         [ "$step" != tests ] || programs+=(promtool=prometheus)
-        [ "$(uname)" != Linux ] || programs+=(faketime=faketime)
+        [ "$(uname)" != Linux ] || programs+=(faketime=faketime script=bsdutils)
         ;;
       chaos | portable-clock) programs+=("${redis[@]}") ;;
       members) programs+=("${redis[@]}" pg_virtualenv=postgresql prometheus=prometheus python3=python3) ;;
@@ -29,7 +32,7 @@ install_programs_for() { # STEP...
         ;;
       pages) programs+=(git=git proot=proot) ;;
       links | requirements) programs+=(python3=python3) ;;
-      scripts | licences) programs+=(git=git) ;;
+      scripts | licences | tool) programs+=(git=git) ;;
     esac
     case $step in
       dashboards | versions | scripts | licences) has_micromamba "the step '$step' will fail" ;;
@@ -44,7 +47,7 @@ step_format() {
 }
 
 step_lints() {
-  cargo clippy --locked --all-targets -- -D warnings
+  cargo clippy --locked --all-targets "${with_tool[@]}" -- -D warnings
 }
 
 step_versions() {
@@ -87,9 +90,9 @@ cargo_with_lints() {
   RUSTC_WORKSPACE_WRAPPER=clippy-driver CLIPPY_ARGS=-Dwarnings cargo "$@" --locked --all-targets
 }
 
-# The steps `lints` and `model` check the excluded packages.
+# The steps `tests`, `lints` and `model` check the excluded packages.
 cargo_for_members() {
-  cargo_with_lints "$@" --workspace --exclude={tower-redis-lock,test-support,lock-model}
+  cargo_with_lints "$@" --workspace --exclude={tower-redis-lock,tower-redis-lock-cli,test-support,lock-model}
 }
 
 step_members() {

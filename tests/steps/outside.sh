@@ -9,11 +9,17 @@ build_outside() {
   export CARGO_INCREMENTAL=0 # they are compiled only once
 }
 
+# The tool requires a certain version of the library, so a copy with another version cannot contain it.
+drop_tool() { # MANIFEST
+  sed -i '/^    "cli",$/d' "$1"
+}
+
 # Continues in a copy of the checkout, whose manifest and lock file a step may change.
 copy_checkout_outside() {
   build_outside
   tar -c --exclude=node_modules Cargo.* README.md benches examples guide reference src tests dashboards | tar -x -C "$outside"
   cd "$outside" || exit
+  drop_tool Cargo.toml
 }
 
 first_block() { # PAGE LANGUAGE: prints the page's first block of code in that language
@@ -86,11 +92,23 @@ step_package() {
   grep -q '^source = "git+file:' "$outside/quick-start/Cargo.lock"
 }
 
+# Only here is the tool built alone, with no feature that a test has enabled.
+step_tool() {
+  local checkout=$PWD
+  build_outside
+  cd "$outside" || exit
+  cargo install --debug --locked --root path --path "$checkout/cli"
+  cargo install --debug --locked --root git --git "file://$checkout" tower-redis-lock-cli
+  cmp <(path/bin/locks --prefix shop: digest order:42) <(printf shop:order:42 | sha256sum | cut -c-16)
+  git/bin/locks --version
+}
+
 unpack_release() { # COMMIT: into $outside/COMMIT
   [ ! -d "$outside/$1" ] || return 0
   git archive --prefix "$1/" "$1" | tar -xm -C "$outside"
   # With a version that tells the builds apart.
   sed -i -E "s/^version = .*/version = \"0.0.0-commit-$1\"/" "$outside/$1/Cargo.toml"
+  drop_tool "$outside/$1/Cargo.toml"
 }
 
 # Shows that the release locks the keys that tests/memory/upgrade expects of the upgraded programs.

@@ -53,19 +53,22 @@ threads_for() { # PERCENT
   if [ "${1%%[.,]*}" -ge 140 ]; then echo 8; else echo 4; fi
 }
 
-# Runs the same tests as `cargo test`, in less time. The programs that keep the CPU busy run first,
-# one after the other, because they would starve the servers. The others mostly wait, and run together.
+# Runs the tests of the library and the tool, in less time than `cargo test`. The programs that keep the
+# CPU busy run first, one after the other, because they would starve the servers. The others mostly
+# wait, and run together.
 step_tests() {
-  local programs program name servers processes job jobs=() status=0 threads TIMEFORMAT=%P
+  local programs program name servers processes tool job jobs=() status=0 threads TIMEFORMAT=%P
   start_progress
-  cargo test --no-run # also builds the examples
-  programs=$(test_program --tests)
+  cargo test --no-run "${with_tool[@]:?}" # also builds the examples
+  programs=$(test_program --tests "${with_tool[@]}")
   {
     time while read -r program; do
       name=${program##*/}
       case $name in
         servers-*) servers=$program ;;
         processes-*) processes=$program ;;
+        tool-*) tool=$program ;;
+        locks) ;; # the tool itself
         *) counted "${name%-*}" "$program" --test-threads 3 || status=1 ;;
       esac
     done <<<"$programs" 2>&1
@@ -79,6 +82,7 @@ step_tests() {
   jobs+=($!)
   set +m
   counted documentation cargo test --doc -- --test-threads 1 || status=1
+  counted tool "$tool" --test-threads 2 || status=1
   for job in "${jobs[@]}"; do
     wait "$job" || status=1
   done
