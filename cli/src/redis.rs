@@ -47,11 +47,8 @@ impl Redis {
             let stored = LockKey::exact([self.prefix.as_bytes(), key.as_bytes()].concat()).ok()?;
             self.store.master_of(&stored)
         };
-        if !self.is_complete()
-            && let Some(error) = self.failures.borrow().get(&master())
-            && stands_for_all_keys(error)
-        {
-            return Err(error.clone());
+        if !self.is_complete() {
+            self.check_master(&master())?;
         }
         let holder = self.locker.holder(key).await;
         if let Err(error) = &holder
@@ -97,6 +94,12 @@ impl Redis {
         let search = async {
             let masters = self.store.scan_masters(&format!("{}{start}", &*self.prefix)).await?;
             let scans = masters.into_iter().map(async |(master, mut pages)| {
+                // A cluster that is down refuses to read keys, but still lists them.
+                if let Err(error) = self.check_master(&master)
+                    && error.kind() != StoreErrorKind::ClusterDown
+                {
+                    return Err(error);
+                }
                 while let Some(page) = pages.next().await {
                     read_page(page.inspect_err(|error| self.note_failure(master.clone(), error))?).await;
                 }
@@ -109,6 +112,14 @@ impl Redis {
             || format!("about {} keys searched, {} found", pages.get() * PAGE, selected.borrow().len());
         with_progress(search, line).await?;
         Ok(selected.into_inner())
+    }
+
+    /// Repeats the error of a master that has failed before.
+    fn check_master(&self, master: &Option<String>) -> Result<(), StoreError> {
+        match self.failures.borrow().get(master) {
+            Some(error) if stands_for_all_keys(error) => Err(error.clone()),
+            _ => Ok(()),
+        }
     }
 
     fn note_failure(&self, master: Option<String>, error: &StoreError) {
@@ -143,4 +154,9 @@ impl Redis {
 /// A permission can depend on the key or the command, and its refusal costs no time.
 fn stands_for_all_keys(error: &StoreError) -> bool {
     error.kind() != StoreErrorKind::NoPermission
+}
+
+/// Whether the cluster is down. Reading more keys would then only cost a timeout for each master.
+pub(crate) fn is_down(read: &Result<Option<Holder>, StoreError>) -> bool {
+    read.as_ref().is_err_and(|error| error.kind() == StoreErrorKind::ClusterDown)
 }

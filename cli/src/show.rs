@@ -11,7 +11,7 @@ use crate::job_state::Job;
 use crate::json::{self, JobFields, LockFields};
 use crate::options::Format;
 use crate::output::{errln, outln};
-use crate::redis::Redis;
+use crate::redis::{Redis, is_down};
 use crate::spellings::{Meant, caveat, explain_free, has_record, meant};
 use crate::text::{UNREAD, key_text, shown, time_left};
 use crate::{Result, Status};
@@ -32,14 +32,18 @@ pub(crate) async fn show(redis: &Redis, given: LockKey, format: Format) -> Resul
     };
     let read = redis.holder(&key).await;
     let is_held = matches!(read, Ok(Some(_)));
-    let is_job = (is_held && name_of(key.as_bytes()).is_some()) || has_record(redis, &key).await;
+    let is_job =
+        (is_held && name_of(key.as_bytes()).is_some()) || (!is_down(&read) && has_record(redis, &key).await);
     let job = if is_job { Some(Job::read(redis, &key).await) } else { None };
     let (holder, status) = match &job {
         Some(job) => {
             (job.holder.clone(), if job.is_complete() { Status::Complete } else { Status::Incomplete })
         }
         // A held lock is the whole answer, even if a master with other spellings has failed.
-        None => (read?, if is_held { Status::Complete } else { redis.status() }),
+        None if is_held => (read?, Status::Complete),
+        None => {
+            (read.map_err(|error| format!("{} cannot be read: {error}", key_text(&key)))?, redis.status())
+        }
     };
 
     let is_found = is_job || is_held;

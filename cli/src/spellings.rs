@@ -11,7 +11,7 @@ use crate::length::{TOO_LONG, is_too_long};
 use crate::options::refuse;
 use crate::output::errln;
 use crate::prefix::Prefix;
-use crate::redis::Redis;
+use crate::redis::{Redis, is_down};
 use crate::text::{key_text, name_invisible, other_key_text};
 
 pub(crate) enum Meant {
@@ -27,14 +27,16 @@ pub(crate) fn without(prefix: &Prefix, key: &LockKey) -> Option<LockKey> {
 }
 
 pub(crate) async fn meant(redis: &Redis, text: LockKey) -> Result<Meant> {
-    if let Some(key) = find(redis, &text).await? {
+    let plain = without(&redis.prefix, &text).unwrap_or_else(|| text.clone());
+    if !is_down(&redis.holder(&plain).await)
+        && let Some(key) = find(redis, &text).await?
+    {
         name_other_spelling(&redis.prefix, &text, &key);
         return Ok(Meant::Key(key));
     }
     if let Some(digest) = readings(&text).iter().find_map(|reading| Digest::parse(reading.as_bytes())) {
         return find_digest(redis, digest).await;
     }
-    let plain = without(&redis.prefix, &text).unwrap_or(text);
     if is_too_long(&plain) {
         // The message below calls the key free, which needs a successful read.
         for reading in readings(&plain) {

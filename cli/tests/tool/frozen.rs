@@ -145,9 +145,11 @@ async fn cluster_that_is_down_for_a_frozen_master_lists_the_other_keys_without_t
             async || node.command::<String>(&["CLUSTER", "INFO"]).await.contains("cluster_state:fail");
         eventually("the cluster to be down", secs(60), is_down).await;
     }
-    let lists =
-        [cluster.url(), cluster.nodes[0].url()].map(async |url| run_all(&url, [&["list", "--json"]]).await);
-    for [list] in join_all(lists).await {
+    let digest = tolerant_locker("redis://127.0.0.1:1", "shop").shown_key(&key(&first[0]));
+    let runs = [cluster.url(), cluster.nodes[0].url()]
+        .map(async |url| run_all(&url, [&["list", "--json"], &["show", &digest]]).await);
+    for [list, show] in join_all(runs).await {
+        assert!(show.code == 1 && show.stderr.contains(&format!("{} cannot be read", first[0])), "{show:?}");
         assert!(list.code == 3 && list.stderr.contains(&cluster.nodes[2].addr().to_string()), "{list:?}");
         assert_eq!(column(&list.json()["locks"], "holder"), vec!["null"; first.len() + second.len()]);
     }
