@@ -6,11 +6,12 @@ use tower_redis_lock::RedisStore;
 use crate::Status;
 use crate::output::outln;
 use crate::redis::{Redis, TIMEOUT};
+use crate::tls::with_option_names;
 
 pub(crate) async fn doctor(redis: &Redis) -> Status {
     let (store, prefix) = (&redis.store, &*redis.prefix);
     let diagnosis = store.diagnose(prefix).await;
-    outln!("{diagnosis}");
+    outln!("{}", with_option_names(&diagnosis));
     // The search reads all keys of the database. It is optional, so it may fail or take too long.
     if diagnosis.error().is_none()
         && let Ok(Some(stray)) = timeout(TIMEOUT, stray_prefix(store, prefix)).await

@@ -47,7 +47,7 @@ async fn main() {
     // Returning instead would wait for the runtime's threads, and so for a DNS lookup that hangs.
     match run(Options::read()).await {
         Ok(status) => std::process::exit(status as i32),
-        Err(error) => output::fail(error),
+        Err(error) => output::fail(tls::with_option_names(error)),
     }
 }
 

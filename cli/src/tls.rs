@@ -1,5 +1,6 @@
 //! The options for `rediss://`.
 
+use std::fmt::Display;
 use std::path::Path;
 
 use clap::Args;
@@ -73,4 +74,13 @@ fn read_pem(option: &str, path: &Path) -> Result<Vec<u8>, String> {
             format!("{option} must be the path of a file, not PEM text: {error}")
         }
     })
+}
+
+/// The library's advice names the methods of its builder. This replaces them with the tool's options.
+pub(crate) fn with_option_names(message: impl Display) -> String {
+    message
+        .to_string()
+        .replace("`ca_certificates`", "--redis-ca")
+        .replace("`client_certificate`", "--redis-cert and --redis-key")
+        .replace("`server_name`", "--redis-server-name")
 }

@@ -32,6 +32,8 @@ async fn tls_variables_may_be_empty_quoted_or_end_with_a_newline() {
     let variables =
         [("REDIS_CA", &*authority), ("REDIS_CERT", ""), ("REDIS_KEY", " "), ("REDIS_SERVER_NAME", "")];
     assert!(output(locks_at(&url, &["list"]).envs(variables)).await[1].contains(" order:1 "));
+    let error = failure(&mut locks_at(&url, &["list"])).await;
+    assert!(error.contains("--redis-ca"), "{error}");
 }
 
 #[tokio::test]
