@@ -1,0 +1,109 @@
+//! `locks list`: all locks below the prefix, and none of the library's other keys there.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use serde::Serialize;
+use tower_redis_lock::store::OwnerToken;
+use tower_redis_lock::{Holder, LockKey};
+
+use crate::digest::Digest;
+use crate::inspection::{Ages, Inspected};
+use crate::job_keys::is_mark_or_record;
+use crate::json::{self, LockFields, millis};
+use crate::options::Format;
+use crate::output::{errln, outln};
+use crate::redis::Redis;
+use crate::text::{UNREAD, key_text, seconds, time_left};
+use crate::{Result, Status};
+
+struct Row<'a> {
+    key: LockKey,
+    /// `None` if the key could not be read.
+    holder: Option<Holder>,
+    digest: Digest,
+    inspected: Option<&'a Inspected>,
+}
+
+pub(crate) async fn list(redis: &Redis, instances: &[String], format: Format) -> Result<Status> {
+    let read = async |key: LockKey| {
+        if is_mark_or_record(key.as_bytes()) {
+            return None;
+        }
+        let holder = match redis.string(&key).await {
+            Ok(Some(holder)) => Some(holder),
+            // The lock was released, or the key is not a lock.
+            Ok(None) => return None,
+            Err(_) => None,
+        };
+        let stored = [redis.prefix.as_bytes(), key.as_bytes()].concat();
+        is_lock(&String::from_utf8_lossy(&stored), holder.as_ref()).then_some((key, holder))
+    };
+    let (locks, ages) = tokio::join!(redis.scan("", read), Ages::ask(instances));
+    let row = |(key, holder): (LockKey, Option<Holder>)| {
+        let digest = Digest::of(redis, &key);
+        let inspected = holder.as_ref().and_then(|holder| ages.of(holder.token()?, &digest));
+        Row { key, holder, digest, inspected }
+    };
+    let mut rows: Vec<_> = locks?.into_iter().map(row).collect();
+    rows.sort_by_cached_key(|row| (Reverse(row.inspected.map(|lock| lock.held_for)), row.key.clone()));
+
+    if format.json {
+        print_json(redis, &rows)?;
+    } else {
+        print_table(&rows);
+    }
+    // After the rows, where a long list does not hide them.
+    if rows.is_empty() {
+        errln!("No lock was found.");
+        redis.prefix.print();
+    }
+    ages.warn_of_gaps();
+    redis.warn_of_failures();
+    Ok(redis.status())
+}
+
+fn print_table(rows: &[Row<'_>]) {
+    outln!("{:16}  {:>9}  {:>9}  {:32}  HOLDER", "DIGEST", "TIME LEFT", "HELD FOR", "KEY");
+    for Row { key, holder, digest, inspected } in rows {
+        let (logged, held_for) = match inspected {
+            Some(lock) => (lock.logged.clone(), seconds(lock.held_for)),
+            None => (digest.to_string(), "-".to_owned()),
+        };
+        let [left, holder] = match holder {
+            Some(holder) => [time_left(holder), holder.to_string()],
+            None => [UNREAD; 2].map(str::to_owned),
+        };
+        outln!("{logged:16}  {left:>9}  {held_for:>9}  {:32}  {holder}", key_text(key));
+    }
+}
+
+fn print_json(redis: &Redis, rows: &[Row<'_>]) -> Result<()> {
+    #[derive(Serialize)]
+    struct Listed {
+        #[serde(flatten)]
+        lock: LockFields,
+        held_ms: Option<i128>,
+    }
+    let listed = |row: &Row<'_>| Listed {
+        lock: LockFields::new(redis, &row.key, row.holder.as_ref()),
+        held_ms: row.inspected.map(|lock| millis(lock.held_for)),
+    };
+    json::print(redis, redis.status(), BTreeMap::from([("locks", Vec::from_iter(rows.iter().map(listed)))]))
+}
+
+/// Queues and fencing counters are strings too. If the value is known, the name alone does not
+/// decide, because an application may lock a key such as `queue:mail`.
+fn is_lock(stored: &str, holder: Option<&Holder>) -> bool {
+    // A value that is too long for a token can be a long queue.
+    let value = holder.and_then(Holder::token).map(OwnerToken::as_str);
+    // A queue begins with the number of its format.
+    let is_queue = stored.contains("queue:") && value.is_none_or(|value| value.starts_with("2 "));
+    let is_counter = stored.starts_with("fence:") && value.is_none_or(|value| value.parse::<u64>().is_ok());
+    // With a prefix that is shorter than the service's, the keys of jobs begin further right. Another
+    // program can have such a name too, but its token does not begin with 32 hexadecimal digits.
+    let is_hexadecimal = |digits: &str| digits.bytes().all(|byte| byte.is_ascii_hexdigit());
+    let is_of_job = stored.match_indices("job::").any(|(at, _)| is_mark_or_record(&stored.as_bytes()[at..]))
+        && value.is_none_or(|value| value.get(..32).is_some_and(is_hexadecimal));
+    !is_queue && !is_counter && !is_of_job
+}
