@@ -168,7 +168,7 @@ pub(crate) enum Command {
     ///
     /// The status is 1 if locks cannot work, or if the server allows two holders. The check writes
     /// keys with random names. Run it as the service's user, and again as an administrator, for
-    /// whom it also finds misspelled prefixes.
+    /// whom it also finds misspelled prefixes, and a cluster that one lost master would take down.
     #[command(verbatim_doc_comment)]
     Doctor,
 }

@@ -16,7 +16,7 @@ use tower_redis_lock::store::OwnerToken;
 use tower_redis_lock::telemetry::KeyDisplay;
 use tower_redis_lock::{LockKey, OwnerLabel, RedisStore};
 
-use crate::{command, failure, locks, output, start};
+use crate::{command, failure, locks, locks_at, output, start};
 
 #[tokio::test]
 async fn show_command_accepts_the_keys_printed_by_the_list_command() {
@@ -231,5 +231,27 @@ async fn doctor_command_reports_stray_whitespace_or_quotes_in_a_key_prefix() {
         let report = doctor("shop:").await;
         assert!(report.contains(&format!("holds a lock with the prefix {prefix:?}")), "{report}");
         guard.release().await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn doctor_warns_of_required_full_coverage_if_it_may_read_it_and_check_sends_no_config() {
+    let cluster = Cluster::without_replicas().await;
+    for node in &cluster.nodes {
+        let () = node.command(&["ACL", "SETUSER", "app", "on", ">secret", "~*", "+@all", "-config"]).await;
+    }
+    let as_service = cluster.url().replace("//", "//app:secret@");
+    tolerant_locker(&as_service, "shop").check().await.unwrap();
+    for node in &cluster.nodes {
+        assert_eq!(node.command::<Vec<redis::Value>>(&["ACL", "LOG"]).await, []);
+    }
+    let warns = async |url: &str| {
+        let report = output(&mut locks_at(url, &["doctor"])).await.concat();
+        report.contains("all keys get 503: set cluster-require-full-coverage no")
+    };
+    assert!(warns(&cluster.url()).await && !warns(&as_service).await);
+    for (node, is_last) in cluster.nodes.iter().zip([false, false, true]) {
+        node.config_set("cluster-require-full-coverage", "no").await;
+        assert_eq!(warns(&format!("{}?protocol=3", cluster.nodes[0].url())).await, !is_last);
     }
 }
