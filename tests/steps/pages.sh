@@ -93,7 +93,7 @@ install_in_a_workspace() { # MEMBERS FOLDER_OF_THE_MEMBER CURE
 
 step_pages() {
   build_outside
-  install_in_a_workspace shop shop "$(grep -o 'exclude = [^`]*' README.md)"
+  install_in_a_workspace shop shop "$(grep -o 'exclude = ."tower[^`]*' reference/troubleshooting.md)"
   install_in_a_workspace 'crates/*' crates/shop "$(grep -o 'exclude = ."crates/[^`]*' reference/troubleshooting.md)"
   berlin_without_zoneinfo
   key_from_a_uuid

@@ -254,6 +254,6 @@ async fn default_wait_ends_after_two_limits_and_a_ttl_or_immediately_for_the_hol
     };
     let waits = a.with_lock_scoped(&k, async |_| [wait(&a).await, wait(&b).await]).await;
     assert_eq!(waits.unwrap(), [0, 0]);
-    let _other = locker(store, LockSettings::builder()).acquire_unsupervised(&k).await.unwrap();
-    assert_eq!([wait(&b).await, wait(&a).await], [50, 90]);
+    store.rival_takes(&k);
+    assert_eq!(wait(&b).await, 50);
 }

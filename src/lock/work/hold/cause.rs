@@ -53,8 +53,8 @@ impl fmt::Display for Cause {
                  OnDisconnect::Stop for a body that writes nothing",
             ),
             Self::TimedOut => f.write_str(
-                "the handler ended with a timeout, such as 408, 504 or DEADLINE_EXCEEDED, so its outcome is \
-                 unknown. If no write can be in flight, answer with another status",
+                "the handler ended with a timeout, such as 408, 504, DEADLINE_EXCEEDED or CANCELLED, so its \
+                 outcome is unknown. If no write can be in flight, answer with another status",
             ),
             Self::GuardDropped => write!(
                 f,

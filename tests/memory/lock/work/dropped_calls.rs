@@ -164,12 +164,12 @@ async fn fill_outlasts_a_cut_around_it_and_extends_outer_limits_only_while_it_is
 }
 
 #[tokio::test(start_paused = true)]
-async fn caller_waits_for_a_fill_for_two_ttls_and_at_least_a_minute_unless_a_limit_is_chosen() {
+async fn caller_waits_for_a_fill_for_three_ttls_and_at_least_90_s_unless_a_limit_is_chosen() {
     let default = LockSettings::builder;
     let ways = [
-        (default(), 60),
-        (default().ttl(secs(3)), 60),
-        (default().ttl(secs(100)), 200),
+        (default(), 90),
+        (default().ttl(secs(3)), 90),
+        (default().ttl(secs(100)), 300),
         (default().max_wait(secs(500)), 500),
         (default().max_hold(secs(100)), 230),
     ];
