@@ -2,12 +2,8 @@
 //!
 //! A jam starts by chance and then feeds itself, so one rate says little. Each round searches a ladder of
 //! rates by bisection, with new instances for each rate.
-//!
-//! The variable `OTHER_BUILDS` can list builds of this program from other commits, separated by `:`.
-//! Their layers then take turns with the contenders.
 
 use std::net::TcpStream;
-use std::path::PathBuf;
 use std::process::Stdio;
 use std::time::Duration;
 
@@ -18,10 +14,11 @@ use test_support::redis_server::free_port;
 use tokio::process::Command;
 use tokio::time::sleep;
 
+use crate::contenders::builds::Build;
 use crate::contenders::peers::{Handwritten, Ours, Peer};
 use crate::harness::fixed_rate;
 use crate::harness::plan::Plan;
-use crate::harness::processes::{Child, print_all, this_program, wait_for_start};
+use crate::harness::processes::{Child, print_all, wait_for_start};
 use crate::harness::report::{Report, ratio, short};
 use crate::harness::rounds::{Contender, interleave, quantile};
 
@@ -58,25 +55,6 @@ impl Machine {
     }
 }
 
-struct Lock {
-    name: &'static str,
-    kind: &'static str,
-    program: PathBuf,
-}
-
-fn locks() -> Vec<Lock> {
-    let mut locks = Vec::from([Handwritten::NAME, Ours::NAME].map(|kind| Lock {
-        name: kind,
-        kind,
-        program: this_program(),
-    }));
-    for program in std::env::var_os("OTHER_BUILDS").iter().flat_map(std::env::split_paths) {
-        let name = program.file_name().expect("a program").to_string_lossy().into_owned().leak();
-        locks.push(Lock { name, kind: Ours::NAME, program });
-    }
-    locks
-}
-
 struct Redis {
     url: String,
     _process: tokio::process::Child,
@@ -101,10 +79,9 @@ impl Redis {
 /// The share of requests that failed, and the median and p99 of the response time in ms.
 type Sample = [f64; 3];
 
-async fn run(machine: Machine, redis: &Redis, lock: &Lock, rate: u32) -> Sample {
-    let (under, arguments) = (machine.runs_clients_under(), ["recovering", &redis.url, "0", lock.kind]);
-    let mut instances =
-        join_all((0..INSTANCES).map(|_| Child::start_program(under, &lock.program, &arguments))).await;
+async fn run(machine: Machine, redis: &Redis, lock: &Build, rate: u32) -> Sample {
+    let under = machine.runs_clients_under();
+    let mut instances = join_all((0..INSTANCES).map(|_| lock.start(under, "recovering", &redis.url))).await;
     let ports = join_all(instances.iter_mut().map(Child::ask)).await;
     let ports = ports.iter().map(|[port]| port.to_string()).collect::<Vec<_>>().join(",");
     let (span, load) = (SPAN.as_millis().to_string(), format!("{rate},{}", machine.keys(rate)));
@@ -131,7 +108,7 @@ async fn run(machine: Machine, redis: &Redis, lock: &Lock, rate: u32) -> Sample 
 }
 
 /// Half of the lowest rate stands for a round in which no rate was served.
-async fn highest_rate(machine: Machine, redis: &Redis, lock: &Lock) -> f64 {
+async fn highest_rate(machine: Machine, redis: &Redis, lock: &Build) -> f64 {
     let (mut served, mut failed) = (-1, RATES);
     while failed - served > 1 {
         let step = i32::midpoint(served, failed);
@@ -142,7 +119,7 @@ async fn highest_rate(machine: Machine, redis: &Redis, lock: &Lock) -> f64 {
 }
 
 pub(crate) async fn measure(plan: &Plan, report: &mut Report) {
-    let (locks, mut rows) = (locks(), Vec::new());
+    let (locks, mut rows) = (Build::all(&[Handwritten::NAME, Ours::NAME]), Vec::new());
     for (machine, load) in [(Machine::Busy, "busy machine"), (Machine::SlowRedis, "slow Redis")] {
         let redis = &Redis::start(machine).await;
         let mut contenders: Vec<_> = locks
@@ -162,7 +139,7 @@ pub(crate) async fn measure(plan: &Plan, report: &mut Report) {
     calm(&locks, plan, report).await;
 }
 
-async fn calm(locks: &[Lock], plan: &Plan, report: &mut Report) {
+async fn calm(locks: &[Build], plan: &Plan, report: &mut Report) {
     let redis = &Redis::start(Machine::Calm).await;
     let mut contenders: Vec<_> = locks
         .iter()

@@ -4,9 +4,9 @@
 //! connection, after a warmup. On an idle machine, the figures vary by a few percent between runs.
 
 use super::service::{BACKGROUND, WITHOUT_DELAY};
+use crate::contenders::builds::Build;
 use crate::contenders::peers::{Ours, Peer};
 use crate::harness::load;
-use crate::harness::processes::Child;
 use crate::harness::report::Report;
 use crate::servers::server::Server;
 
@@ -14,7 +14,8 @@ const REQUESTS: u32 = 2_000;
 const WARM_UP: u32 = 500;
 
 /// For one request. The profile stays in the target folder, for `callgrind_annotate`.
-async fn count(url: &str, lock: &str, body: usize) -> [f64; 2] {
+async fn count(url: &str, build: &Build, body: usize) -> [f64; 2] {
+    let lock = build.name;
     let name = format!("{}-{lock}-{body}", url.split(':').next().expect("a scheme")).replace(", ", "-");
     let file = format!("{}/callgrind.{name}", env!("CARGO_TARGET_TMPDIR"));
     // The server calls `own_cpu` when it is asked, and each call ends one profile.
@@ -26,7 +27,7 @@ async fn count(url: &str, lock: &str, body: usize) -> [f64; 2] {
         "--dump-before=*own_cpu*",
         &format!("--callgrind-out-file={file}"),
     ];
-    let mut service = Child::start_under(&valgrind, &["service", url, "0", lock]).await;
+    let mut service = build.start(&valgrind, "service", url).await;
     for requests in [WARM_UP, REQUESTS, 0] {
         let [port, _] = service.ask().await;
         load::send(&format!("127.0.0.1:{port}"), requests, &"a".repeat(body));
@@ -44,9 +45,9 @@ pub(crate) async fn measure(server: &Server, report: &mut Report) {
         let bodies: &[usize] = if scheme == "redis" { &[0, 1000] } else { &[0] };
         for &body in bodies {
             let (url, mut reference) = (format!("{scheme}://127.0.0.1:{port}/"), None);
-            for lock in [WITHOUT_DELAY, Ours::NAME, BACKGROUND] {
-                let counts = count(&url, lock, body).await;
-                let mut row = vec![kind.to_owned(), body.to_string(), lock.to_owned()];
+            for build in Build::all(&[WITHOUT_DELAY, Ours::NAME, BACKGROUND]) {
+                let counts = count(&url, &build, body).await;
+                let mut row = vec![kind.to_owned(), body.to_string(), build.name.to_owned()];
                 for (each, theirs) in counts.into_iter().zip(*reference.get_or_insert(counts)) {
                     row.extend([format!("{each:.0}"), format!("{:.2}", each / theirs)]);
                 }

@@ -18,6 +18,7 @@ use tower_redis_lock::bb8_redis::{RedisConnectionManager, bb8};
 use tower_redis_lock::telemetry::prometheus::upkeep;
 use tower_redis_lock::{LockLayer, Locker, RedisStore, ReleaseMode, RouteKey};
 
+use crate::contenders::builds::Build;
 use crate::contenders::peers::{Handwritten, Ours, Peer, Rslock};
 use crate::harness::load::Load;
 use crate::harness::plan::Plan;
@@ -134,10 +135,6 @@ struct Sample {
 }
 
 impl Service {
-    async fn start(url: &str, variant: &str) -> Self {
-        Self(Mutex::new(Child::start(&["service", url, "0", variant]).await))
-    }
-
     /// The load comes from a third process.
     async fn run(&self, load: Load, span: Duration) -> Sample {
         let mut service = self.0.lock().await;
@@ -192,8 +189,8 @@ async fn compare(
     report: &mut Report,
 ) {
     let mut services = Vec::new();
-    for lock in locks {
-        services.push((*lock, Service::start(url, lock).await));
+    for build in Build::all(locks) {
+        services.push((build.name, Service(Mutex::new(build.start(&["env"], "service", url).await))));
     }
     // Short, because the speed of a machine can change within seconds.
     let span = plan.span(Duration::from_millis(200));

@@ -14,6 +14,7 @@ use tokio::net::TcpSocket;
 use tokio::time::{Instant, sleep};
 use tower_redis_lock::{LockLayer, Locker, RedisStore, RouteKey};
 
+use crate::contenders::builds::Build;
 use crate::contenders::peers::{Handwritten, Ours, Peer, Rslock, poll_pause};
 use crate::contenders::reconnecting;
 use crate::harness::fixed_rate;
@@ -80,10 +81,10 @@ struct Sample {
 }
 
 pub(crate) async fn measure(plan: &Plan, report: &mut Report) {
-    let mut rows = Vec::new();
+    let (locks, mut rows) = (Build::all(&[Ours::NAME, Handwritten::NAME, Rslock::NAME]), Vec::new());
     for case in &CASES {
-        let mut contenders = [Ours::NAME, Handwritten::NAME, Rslock::NAME]
-            .map(|lock| Contender::new(lock, move || run(case, lock)));
+        let mut contenders: Vec<_> =
+            locks.iter().map(|lock| Contender::new(lock.name, move || run(case, lock))).collect();
         interleave(&mut contenders, plan.samples(3)).await;
         for contender in &contenders {
             let seconds = |share| match quantile(contender.each(|sample| sample.recovery), share) {
@@ -113,16 +114,15 @@ pub(crate) async fn measure(plan: &Plan, report: &mut Report) {
     report.table("recovery", head.map(str::to_owned).into(), rows);
 }
 
-async fn run(case: &Case, lock: &str) -> Sample {
+async fn run(case: &Case, build: &Build) -> Sample {
     let server = Server::start().await;
     let url = server.url();
-    let arguments = ["recovering", &url, "0", lock];
-    let mut instances = join_all((0..INSTANCES).map(|_| Child::start(&arguments))).await;
+    let mut instances = join_all((0..INSTANCES).map(|_| build.start(&["env"], "recovering", &url))).await;
     let ports = join_all(instances.iter_mut().map(Child::ask)).await;
     let ports: Vec<_> = ports.into_iter().map(|[port]| port as u16).collect();
 
     let span = BEFORE_STALL + case.stall + AFTER_STALL;
-    let load = fixed_rate::send(&ports, case.rate, span, |number| case.keys.path(lock, number));
+    let load = fixed_rate::send(&ports, case.rate, span, |number| case.keys.path(build.lock, number));
     let stall = async {
         sleep(BEFORE_STALL).await;
         server.pause();

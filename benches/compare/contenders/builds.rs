@@ -1,0 +1,34 @@
+//! The layer of other commits, for the sections that run each lock in processes of its own.
+//!
+//! The variable `OTHER_BUILDS` lists builds of this program, separated by `:`. Each is named after its file.
+
+use std::path::PathBuf;
+
+use super::peers::{Ours, Peer};
+use crate::harness::processes::{Child, this_program};
+
+/// A lock, and the program that runs it.
+pub(crate) struct Build {
+    pub(crate) name: &'static str,
+    /// The lock's name in that program.
+    pub(crate) lock: &'static str,
+    program: PathBuf,
+}
+
+impl Build {
+    /// These `locks` of this program, and then ours of each other build.
+    pub(crate) fn all(locks: &[&'static str]) -> Vec<Self> {
+        let own = locks.iter().map(|lock| Self { name: lock, lock, program: this_program() });
+        let listed = std::env::var_os("OTHER_BUILDS");
+        let others = listed.iter().flat_map(std::env::split_paths).map(|program| {
+            let name = program.file_name().expect("a program").to_string_lossy().into_owned().leak();
+            Self { name, lock: Ours::NAME, program }
+        });
+        own.chain(others).collect()
+    }
+
+    /// Starts a `worker` for this lock and the Redis at `url`, as an argument of `command`.
+    pub(crate) async fn start(&self, command: &[&str], worker: &str, url: &str) -> Child {
+        Child::start_program(command, &self.program, &[worker, url, "0", self.lock]).await
+    }
+}
