@@ -70,8 +70,12 @@ fn read_pem(option: &str, path: &Path) -> Result<Vec<u8>, String> {
     std::fs::read(path).map_err(|error| {
         if path.parent().is_some_and(Path::is_dir) {
             format!("{option} {path:?} cannot be read: {error}")
+        } else if path.to_string_lossy().contains("-----BEGIN") {
+            format!("{option} must be the path of a file, not PEM text")
         } else {
-            format!("{option} must be the path of a file, not PEM text: {error}")
+            format!(
+                "{option} cannot be read: {error}. Its value is not shown, and must be the path of a file"
+            )
         }
     })
 }

@@ -111,7 +111,9 @@ async fn frozen_master_is_named_and_hides_only_its_own_locks_and_jobs() {
     let mut expected = [first.clone(), second].concat();
     expected.sort();
     let mut keys = column(&list["locks"], "key");
-    assert_eq!(table.stdout.len(), 1 + keys.len());
+    // Either list can show the test locks of the concurrent `doctor`.
+    keys.retain(|key| !key.starts_with("probe:"));
+    assert_eq!(table.stdout.iter().filter(|row| !row.contains(" probe:")).count(), 1 + keys.len());
     keys.retain(|key| key.starts_with("order:"));
     assert_eq!(keys, expected);
     let rows = listed_jobs["jobs"].as_array().unwrap();

@@ -43,6 +43,7 @@ async fn tls_error_names_the_option_the_file_and_the_cause() {
     for (options, words) in [
         (&["--redis-ca", &key][..], "--redis-ca|client.key|PRIVATE KEY"),
         (&["--redis-ca", &missing], "--redis-ca|missing|cannot be read"),
+        (&["--redis-ca", "missing.pem"], "--redis-ca cannot be read|No such file"),
         (&["--redis-cert", &key, "--redis-key", &certificate], "--redis-cert|client.key|swapped"),
         (&["--redis-key", &key], "--redis-cert|--redis-key|together"),
         (&["--redis-server-name", "localhost:6380"], "--redis-server-name|host name|port"),
