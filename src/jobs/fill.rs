@@ -2,6 +2,7 @@
 
 use std::convert::Infallible;
 use std::future::pending;
+use std::mem::DropGuard;
 use std::pin::Pin;
 use std::thread::panicking;
 use std::time::Duration;
@@ -15,19 +16,6 @@ use crate::telemetry::Event;
 /// A cache fill that outlasts a chosen `max_wait` is logged as slow, but not before this duration.
 const SLOW_FILL_AFTER: Duration = Duration::from_secs(1);
 
-/// A drop guard that logs if the cache fill panics or is cancelled before it returns.
-struct Running<'a>(Option<&'a HeldLock>);
-
-impl Drop for Running<'_> {
-    fn drop(&mut self) {
-        // If the lock was lost, log nothing here. The loss has been logged already, and is usually
-        // the reason why the fill is dropped.
-        if let Some(held) = self.0.filter(|held| held.lost_reason().is_none()) {
-            log(held, if panicking() { Event::FillFailed } else { Event::FillDropped });
-        }
-    }
-}
-
 fn log(held: &HeldLock, event: Event) {
     held.hold().metrics().log().of_key(event, held.key());
 }
@@ -38,14 +26,19 @@ pub(super) async fn reported<T, E>(
     held: HeldLock,
     fill: Pin<Box<impl Future<Output = Result<T, E>>>>,
 ) -> Result<Result<T, E>, LostReason> {
-    let mut running = Running(Some(&held));
+    let unfinished = DropGuard::new(&held, |held| {
+        // A loss has been logged already, and is usually the reason why the fill is dropped.
+        if held.lost_reason().is_none() {
+            log(held, if panicking() { Event::FillFailed } else { Event::FillDropped });
+        }
+    });
     let result = tokio::select! {
         biased;
         result = fill => result,
         reason = until_max_hold(&held) => return Err(reason),
         never = report_if_slow(&held) => match never {},
     };
-    running.0.take();
+    DropGuard::dismiss(unfinished);
     // Log the failure here. The error is returned only to the caller that started the fill, and
     // that caller may have been cancelled.
     Ok(result.inspect_err(|_| log(&held, Event::FillFailed)))

@@ -2,6 +2,8 @@
 
 use std::convert::Infallible;
 use std::future::{Future, pending};
+use std::mem::DropGuard;
+use std::ops::Deref;
 use std::panic::AssertUnwindSafe;
 use std::ptr;
 use std::sync::{Arc, Weak};
@@ -160,7 +162,7 @@ impl Locker {
         F: Future<Output = Result<TermEnd, E>>,
         E: Into<BoxError>,
     {
-        let (term, log) = (Term::begin(self, held), self.metrics().log());
+        let (term, log) = (self.begin_term(held.hold()), self.metrics().log());
         log.of_key(Event::Leading, held.key());
         let mut counted = CountedRun::new(self.metrics());
         // The closure is called inside the future, so that its panic is caught too. The error becomes
@@ -168,7 +170,7 @@ impl Locker {
         let run = async {
             let work = boxed_work(|| work(Leadership::new(held)));
             let work = work.map(|result| result.map_err(|error| describe(&error.into())));
-            Work::new(Arc::clone(&term.0), work).await
+            Work::new(Arc::clone(&term), work).await
         };
         let ended = tokio::select! {
             ended = AssertUnwindSafe(run).catch_unwind() => ended,
@@ -258,6 +260,18 @@ impl Locker {
         }
     }
 
+    /// Returns the scope of a leader's work. Until that is dropped, `is_leader` finds `hold` in the list of
+    /// leaders.
+    fn begin_term(&self, hold: &Arc<Hold>) -> impl Deref<Target = Arc<Scope>> {
+        let leaders = &self.jobs().leaders;
+        leaders.send_modify(|leaders| leaders.push(Arc::downgrade(hold)));
+        DropGuard::new(Arc::new(self.scope(WorkKind::Leader, [hold])), move |scope| {
+            let is_other = |other: &Weak<Hold>| !ptr::eq(other.as_ptr(), Arc::as_ptr(hold));
+            leaders.send_modify(|leaders| leaders.retain(is_other));
+            scope.end_term();
+        })
+    }
+
     async fn report_slow_stop(&self, key: &LockKey) -> Infallible {
         self.shutting_down().await;
         sleep(SLOW_STOP).await;
@@ -275,25 +289,5 @@ impl Locker {
                 Err(_) => sleep(RETRY_AFTER).await,
             }
         }
-    }
-}
-
-/// The scope of a leader's work. Keeps its lock registered in the list of leaders, where `is_leader`
-/// looks for it.
-struct Term<'a>(Arc<Scope>, &'a Locker);
-
-impl<'a> Term<'a> {
-    fn begin(locker: &'a Locker, held: &HeldLock) -> Self {
-        let hold = held.hold();
-        locker.jobs().leaders.send_modify(|leaders| leaders.push(Arc::downgrade(hold)));
-        Self(Arc::new(locker.scope(WorkKind::Leader, [hold])), locker)
-    }
-}
-
-impl Drop for Term<'_> {
-    fn drop(&mut self) {
-        let is_other = |other: &Weak<Hold>| !ptr::eq(other.as_ptr(), Arc::as_ptr(&self.0.holds()[0]));
-        self.1.jobs().leaders.send_modify(|leaders| leaders.retain(is_other));
-        self.0.end_term();
     }
 }

@@ -3,27 +3,15 @@
 //! The hold times of the lock would overestimate it. They include response streams, jobs with the
 //! same lock name, and the time for which a request holds one key while it waits for another.
 
-use std::sync::Arc;
+use std::mem::DropGuard;
 
-use crate::average::MovingAverage;
-use crate::clock::{Clock, Moment};
+use super::LayerState;
 
-/// Adds the time until it is dropped to an average. A handler that is cancelled at its client's
-/// timeout therefore counts too, or an average that is too low could never rise.
-pub(crate) struct HandlerTimer {
-    average: Arc<MovingAverage>,
-    clock: Clock,
-    started: Moment,
-}
-
-impl HandlerTimer {
-    pub(crate) fn start(average: &Arc<MovingAverage>, clock: &Clock) -> Box<Self> {
-        Box::new(Self { average: Arc::clone(average), clock: clock.clone(), started: clock.now() })
-    }
-}
-
-impl Drop for HandlerTimer {
-    fn drop(&mut self) {
-        self.average.add(self.clock.now().since(self.started));
+impl LayerState {
+    /// Adds the time until the result is dropped to `handler_time`. A handler that is cancelled at its
+    /// client's timeout therefore counts too, or an average that is too low could never rise.
+    pub(crate) fn time_handler(&self) -> Box<impl Sized> {
+        let add = |started| self.handler_time.add(self.locker.now().since(started));
+        Box::new(DropGuard::new(self.locker.now(), add))
     }
 }

@@ -3,6 +3,7 @@
 
 use std::any::Any;
 use std::future::Future;
+use std::mem::DropGuard;
 use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
@@ -14,7 +15,7 @@ use http::Response;
 use super::reject::grpc_status;
 use crate::clock::Clock;
 use crate::http::rejection::Rejection;
-use crate::lock::{Hold, Scope, Work};
+use crate::lock::{Hold, Work};
 use crate::log::text_of_panic;
 use crate::telemetry::{DetachedOutcome, Details, Event, Throttle};
 
@@ -47,27 +48,17 @@ impl<B, E> HandlerResult for Result<Response<B>, E> {
     }
 }
 
-/// Counts a detached handler when its task ends or is dropped.
-struct Counted {
-    scope: Arc<Scope>,
-    outcome: DetachedOutcome,
-}
-
-impl Drop for Counted {
-    fn drop(&mut self) {
-        self.scope.metrics().detached_handler_ended(self.outcome);
-    }
-}
-
 /// Runs the rest of a handler, and drops its response.
 pub(super) fn finish<F>(mut handler: Work<F>) -> BoxFuture<'static, ()>
 where
     F: Future<Output: HandlerResult> + Unpin + Send + 'static,
 {
-    let counted = Counted { scope: Arc::clone(handler.scope()), outcome: DetachedOutcome::Abandoned };
+    // The handler is counted when its task ends or is dropped.
+    let initial = (Arc::clone(handler.scope()), DetachedOutcome::Abandoned);
+    let counted = DropGuard::new(initial, |(scope, outcome)| scope.metrics().detached_handler_ended(outcome));
     Box::pin(async move {
         let mut counted = counted;
-        let Counted { scope, outcome } = &mut counted;
+        let (scope, outcome) = &mut *counted;
         let lock = scope.holds().first().map(|hold| &**hold);
         match AssertUnwindSafe(&mut handler).catch_unwind().await {
             Ok(Ok(result)) => {

@@ -18,7 +18,6 @@ use super::writes::Writes;
 use crate::error::AcquireError;
 use crate::http::body::open_body::{BodyAccess, DiscardWhen, OpenBody};
 use crate::http::options::LayerState;
-use crate::http::options::handler_time::HandlerTimer;
 use crate::http::options::policy::OnDisconnect;
 use crate::http::rejection::Rejection;
 
@@ -77,8 +76,7 @@ where
     if let Some(body) = OpenBody::of(&mut body, access) {
         body.discard_later(DiscardWhen::LockLost, &head, &layer_state.discarder);
     }
-    let clock = layer_state.locker.clock();
-    let timer = locks.has_timeout.then(|| HandlerTimer::start(&layer_state.handler_time, clock));
+    let timer = locks.has_timeout.then(|| layer_state.time_handler());
     let writes = Writes::of(&head.method, layer_state.on_disconnect);
     let handler = Running::call(inner, head, body, Arc::clone(&locks.scope), writes);
     let running = Cancellable::new(handler, locks);

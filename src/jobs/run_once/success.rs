@@ -6,6 +6,7 @@
 //! stores its finished token under a second key, which only calls that waited read. So does a holder
 //! whose release has to wait for a task.
 
+use std::mem::DropGuard;
 use std::time::Duration;
 
 use tokio::time::sleep;
@@ -56,9 +57,11 @@ impl Success {
         if *skip_for >= held.hold().age() + notice && !held.hold().is_shared() {
             return;
         }
-        let mut fallback = FallbackCooldown(Some(held));
+        // If the write fails or is cancelled, the job's own key gets a cooldown. The background task
+        // retries that until the store confirms it.
+        let fallback = DropGuard::new(held, |held| held.hold_at_least(held.hold().age() + FALLBACK_NOTICE));
         if let Ok(true) = write(locker, &key_of(locker, key), &held.hold().token().finished()).await {
-            fallback.0 = None;
+            DropGuard::dismiss(fallback);
         }
     }
 
@@ -71,18 +74,6 @@ impl Success {
             let mut unconfirmed = locker.jobs().unconfirmed_successes.lock();
             unconfirmed.retain(|(_, expires)| now < *expires);
             unconfirmed.push((held.hold().token().clone(), now + locker.settings().ttl()));
-        }
-    }
-}
-
-/// Keeps the job's own key if the write fails or is cancelled. The background task retries that
-/// until the store confirms it.
-struct FallbackCooldown<'a>(Option<&'a HeldLock>);
-
-impl Drop for FallbackCooldown<'_> {
-    fn drop(&mut self) {
-        if let Some(held) = self.0 {
-            held.hold_at_least(held.hold().age() + FALLBACK_NOTICE);
         }
     }
 }

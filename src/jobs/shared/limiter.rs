@@ -7,6 +7,7 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::mem::DropGuard;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -156,7 +157,9 @@ impl Limiter {
     /// regardless of whose timer fired first.
     pub(crate) async fn queue(self: &Arc<Self>, limit: usize, priority: Priority) -> Ticket {
         let position = Position { limit: Reverse(limit), priority, id: self.state.lock().next_id() };
-        let _waiter = Waiter { limiter: self, position };
+        let _leaves_queue = DropGuard::new(position, |position| {
+            let _sender = self.state.lock().queue.remove(&position);
+        });
         loop {
             let _woken = self.enqueue(position).await;
             if let Some(ticket) = self.try_acquire(limit) {
@@ -198,18 +201,6 @@ impl Limiter {
             state.expire_stuck_tickets(now);
         }
         self.wake_and_unlock(state, usize::MAX);
-    }
-}
-
-/// Removes a waiter from the queue when its future is dropped.
-struct Waiter<'a> {
-    limiter: &'a Limiter,
-    position: Position,
-}
-
-impl Drop for Waiter<'_> {
-    fn drop(&mut self) {
-        let _sender = self.limiter.state.lock().queue.remove(&self.position);
     }
 }
 

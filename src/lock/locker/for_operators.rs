@@ -1,5 +1,6 @@
 //! What `inspect` needs from a locker.
 
+use std::mem::DropGuard;
 use std::sync::Arc;
 
 use super::Locker;
@@ -27,9 +28,10 @@ impl Locker {
         token: &OwnerToken,
     ) -> Result<Release, StoreError> {
         self.context.register_metrics();
-        let mut report = self.metrics().forced_release(key);
+        // The release is reported even if this call is cancelled.
+        let mut reported = DropGuard::new(None, |result| self.metrics().forced_release(key, result));
         let result = self.release_place(key, token).await;
-        report.resolve(result.clone());
+        *reported = Some(result.clone());
         result
     }
 

@@ -304,10 +304,20 @@ impl LockMetrics {
         counter(CLEANUPS, &[("lock", self.name()), ("outcome", outcome.as_str())]).increment(1);
     }
 
-    /// Returns a guard that counts and logs a forced release on drop, so that the release is
-    /// reported even if the call is cancelled.
-    pub(crate) fn forced_release<'a>(&'a self, key: &'a LockKey) -> ForcedRelease<'a> {
-        ForcedRelease { metrics: self, key, result: None }
+    /// Counts and logs a forced release. A call that was cancelled has no result, and counts as failed.
+    pub(crate) fn forced_release(&self, key: &LockKey, result: Option<Result<Release, StoreError>>) {
+        let outcome = match result {
+            Some(Ok(Release::Released | Release::PassedOn)) => ForcedReleaseOutcome::Released,
+            Some(Ok(Release::Missing)) => ForcedReleaseOutcome::Missing,
+            Some(Ok(Release::NotOwned)) => ForcedReleaseOutcome::NotOwned,
+            Some(Err(_)) | None => ForcedReleaseOutcome::Error,
+        };
+        let (outcome, error) = (outcome.as_str(), result.and_then(Result::err));
+        let details = Details { outcome: Some(outcome), error: error.as_ref(), ..Details::of(key) };
+        self.log().write(Event::ForcedRelease, details);
+        contain_panic(|| {
+            counter(FORCED_RELEASES, &[("lock", self.name()), ("outcome", outcome)]).increment(1)
+        });
     }
 
     /// Logs that a request was rejected because no lock key could be derived from it. The level is
@@ -341,40 +351,6 @@ impl LockMetrics {
 
     pub(crate) fn handler_aborted(&self) {
         counter(HANDLERS_ABORTED, &[("lock", self.name())]).increment(1);
-    }
-}
-
-/// A guard that reports a forced release on drop. If no result was set, the release counts as
-/// failed.
-pub(crate) struct ForcedRelease<'a> {
-    metrics: &'a LockMetrics,
-    key: &'a LockKey,
-    result: Option<Result<Release, StoreError>>,
-}
-
-impl ForcedRelease<'_> {
-    pub(crate) fn resolve(&mut self, result: Result<Release, StoreError>) {
-        self.result = Some(result);
-    }
-}
-
-impl Drop for ForcedRelease<'_> {
-    fn drop(&mut self) {
-        let outcome = match &self.result {
-            Some(Ok(Release::Released | Release::PassedOn)) => ForcedReleaseOutcome::Released,
-            Some(Ok(Release::Missing)) => ForcedReleaseOutcome::Missing,
-            Some(Ok(Release::NotOwned)) => ForcedReleaseOutcome::NotOwned,
-            Some(Err(_)) | None => ForcedReleaseOutcome::Error,
-        };
-        let Self { metrics, key, result } = self;
-        let error = result.as_ref().and_then(|result| result.as_ref().err());
-        metrics.log().write(
-            Event::ForcedRelease,
-            Details { outcome: Some(outcome.as_str()), error, ..Details::of(key) },
-        );
-        contain_panic(|| {
-            counter(FORCED_RELEASES, &[("lock", metrics.name()), ("outcome", outcome.as_str())]).increment(1);
-        });
     }
 }
 

@@ -2,6 +2,7 @@
 //! them.
 
 use std::collections::VecDeque;
+use std::mem::DropGuard;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -110,12 +111,14 @@ impl Backlog {
             }
             let Some(action) = action else { return };
             let work = AssertUnwindSafe(action(Arc::clone(&self.store)));
-            let mut started = Started { action: Some(action), waiting: Arc::clone(&self.waiting) };
+            // If its runtime shuts down, the action is requeued, so that another runtime can finish it.
+            let waiting = Arc::clone(&self.waiting);
+            let unfinished = DropGuard::new(action, move |action| waiting.lock().push_front(action));
             running.start(Box::pin(async move {
                 // An action that panics, for example in a metrics recorder, counts as ended, and is
                 // not requeued.
                 let _ = work.catch_unwind().await;
-                started.end();
+                drop(DropGuard::dismiss(unfinished));
             }));
         }
     }
@@ -155,26 +158,5 @@ impl Backlog {
 
     pub(super) fn is_empty(&self) -> bool {
         self.waiting.lock().is_empty() && self.urgent.lock().is_empty()
-    }
-}
-
-/// Requeues an unfinished action when its runtime shuts down, so that another runtime can finish
-/// it.
-struct Started {
-    action: Option<Action>,
-    waiting: Arc<Mutex<VecDeque<Action>>>,
-}
-
-impl Started {
-    fn end(&mut self) {
-        self.action = None;
-    }
-}
-
-impl Drop for Started {
-    fn drop(&mut self) {
-        if let Some(action) = self.action.take() {
-            self.waiting.lock().push_front(action);
-        }
     }
 }

@@ -18,6 +18,7 @@ mod wakeups;
 mod watch;
 
 use std::io;
+use std::mem::DropGuard;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
@@ -297,8 +298,12 @@ impl Shared {
             && !self.is_running.swap(true, Ordering::AcqRel)
         {
             self.process.store(std::process::id(), Ordering::Relaxed);
-            let running = Task(Arc::clone(self));
-            runtime.spawn(async move { running.0.run().await });
+            // If the task is dropped, as when its runtime shuts down, another runtime can start it again.
+            let running = DropGuard::new(Arc::clone(self), |shared| {
+                shared.process.store(0, Ordering::Relaxed);
+                shared.is_running.store(false, Ordering::Release);
+            });
+            runtime.spawn(async move { running.run().await });
         }
     }
 
@@ -359,16 +364,5 @@ impl Shared {
     /// `while let` condition would be held for the whole loop body.
     fn next_due(&self, now: Moment) -> Option<Arc<dyn Scheduled>> {
         self.timers.lock().pop_due(now)
-    }
-}
-
-/// Clears `is_running` when the background task is dropped, for example because its runtime shuts
-/// down. Another runtime can then start the task again.
-struct Task(Arc<Shared>);
-
-impl Drop for Task {
-    fn drop(&mut self) {
-        self.0.process.store(0, Ordering::Relaxed);
-        self.0.is_running.store(false, Ordering::Release);
     }
 }

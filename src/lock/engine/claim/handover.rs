@@ -2,6 +2,8 @@
 //!
 //! `table/handover.rs` chooses the receiver. This file sends the command, and reports its result.
 
+use std::mem::DropGuard;
+
 use super::End;
 use super::cleanup::Cleanup;
 use crate::clock::Moment;
@@ -10,23 +12,14 @@ use crate::lock::engine::outage::MeteredStore;
 use crate::lock::engine::table::{Handover, Recipient};
 use crate::store::{Owned, Release, StoreError};
 
-/// Tells the request that receives a lock whether the handover worked. The result is reported in
-/// `Drop`, so it arrives even if the releasing request is dropped or panics.
-struct ResultGuard<'a> {
-    context: &'a LockContext,
-    receiver: &'a Recipient,
-    result: Handover,
-}
-
-impl Drop for ResultGuard<'_> {
-    fn drop(&mut self) {
-        let LockContext { engine, metrics, .. } = self.context;
-        let follow_up = engine.table.handed_over(self.receiver, self.result, engine.clock.now());
-        // If the receiving request was dropped while the command was in flight, its token may now
-        // hold the lock and must be removed.
-        if let Some(leftover) = follow_up.leftover {
-            Cleanup::new(engine, metrics, leftover, &self.receiver.options, None).start(End::MaybeStored);
-        }
+/// Tells the request that receives a lock whether the handover worked.
+fn report(context: &LockContext, receiver: &Recipient, result: Handover) {
+    let LockContext { engine, metrics, .. } = context;
+    let follow_up = engine.table.handed_over(receiver, result, engine.clock.now());
+    // If the receiving request was dropped while the command was in flight, its token may now
+    // hold the lock and must be removed.
+    if let Some(leftover) = follow_up.leftover {
+        Cleanup::new(engine, metrics, leftover, &receiver.options, None).start(End::MaybeStored);
     }
 }
 
@@ -38,22 +31,23 @@ pub(crate) async fn hand_over(
     receiver: Box<Recipient>,
     sent: Moment,
 ) -> Result<Release, StoreError> {
-    let mut guard = ResultGuard { context, receiver: &receiver, result: Handover::Unanswered };
+    // The receiver gets a result even if the releasing request is dropped or panics.
+    let mut result = DropGuard::new(Handover::Unanswered, |result| report(context, &receiver, result));
     match store.hand_over(owned, &receiver.token, receiver.options.ttl).await {
         Ok(Release::Released) => {
-            guard.result = Handover::Done { sent };
-            drop(guard);
+            *result = Handover::Done { sent };
+            drop(result);
             context.metrics.handed_over();
             context.metrics.log().debug(owned.key, format_args!("lock handed over within this process"));
             Ok(Release::Released)
         }
         Err(error) if error.is_unresolved() => Err(error),
         Err(_) => {
-            guard.result = Handover::Refused;
+            *result = Handover::Refused;
             store.release(owned).await
         }
         Ok(release) => {
-            guard.result = Handover::Refused;
+            *result = Handover::Refused;
             Ok(release)
         }
     }

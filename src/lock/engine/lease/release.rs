@@ -8,8 +8,7 @@
 //! A release that fails or times out is not retried here. The token is marked as
 //! [`End::MaybeStored`], and a background cleanup retries the release (`claim/cleanup/`).
 
-use std::borrow::Borrow;
-use std::marker::PhantomData;
+use std::mem::DropGuard;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
@@ -61,24 +60,14 @@ impl Releasing {
     }
 }
 
-/// A drop guard that delegates the release to the background task if the releasing future is
-/// dropped before it completes.
-struct ReleaseGuard<U: Usage, L: Borrow<Arc<Lease<U>>>>(L, PhantomData<fn(U)>);
-
-impl<U: Usage, L: Borrow<Arc<Lease<U>>>> Drop for ReleaseGuard<U, L> {
-    fn drop(&mut self) {
-        self.0.borrow().release_in_background();
-    }
-}
-
 impl<U: Usage> Lease<U> {
     /// Sends the release that began at `now`, and waits for the store's reply.
     pub(in crate::lock) async fn release(self: &Arc<Self>, now: Moment) -> Result<(), LockError> {
-        let sender = ReleaseGuard(self, PhantomData);
+        // If this future is dropped, the background task sends the release.
+        let sender = DropGuard::new(self, Self::release_in_background);
         let result = self.send_release(None, now).await;
-        // The guard would lock the state only to find nothing to delegate. It holds just a
-        // reference, so forgetting it leaks nothing.
-        std::mem::forget(sender);
+        // The guard would lock the state only to find nothing to delegate.
+        DropGuard::dismiss(sender);
         match result? {
             Release::Missing => Err(LockError::Lost(self.reason_of_absence())),
             Release::NotOwned => Err(LockError::Lost(LostReason::TakenOver)),
@@ -91,9 +80,9 @@ impl<U: Usage> Lease<U> {
     pub(in crate::lock) fn release_in_task(self: &Arc<Self>, now: Moment) {
         let engine = &self.context().engine;
         engine.table.request_ended(&self.claim.id, now);
-        let sender = ReleaseGuard(Arc::clone(self), PhantomData);
+        // If the task is dropped, the background task sends the release.
+        let lease = DropGuard::new(Arc::clone(self), |lease| lease.release_in_background());
         engine.release_tasks.run(Box::pin(async move {
-            let ReleaseGuard(lease, _) = &sender;
             let now = lease.now();
             if let Duty::Release(Releasing { take_over_at: Some(at), .. }) = &mut lease.state.lock().duty {
                 // The release task has started, so reset its deadline to two command timeouts. If

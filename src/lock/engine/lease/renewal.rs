@@ -1,6 +1,7 @@
 //! Background maintenance of a held lock: renewing it, watching its key for changes, and detecting
 //! when the lease or `max_hold` runs out.
 
+use std::mem::DropGuard;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -137,9 +138,13 @@ impl<U: Usage> Scheduled for Lease<U> {
         });
         self.reschedule();
         starts_renewal?.then(|| {
-            let renewal = RenewalInFlight(self);
+            // The next renewal is scheduled even if this one panics, or its runtime shuts down.
+            let lease = DropGuard::new(self, |lease| {
+                lease.if_renewing(|renewing| renewing.is_in_flight = false);
+                lease.reschedule();
+            });
             let store = Arc::clone(store);
-            Box::pin(async move { renewal.0.renew(&*store).await }) as _
+            Box::pin(async move { lease.renew(&*store).await }) as _
         })
     }
 
@@ -159,17 +164,6 @@ impl<U: Usage> Scheduled for Lease<U> {
         });
         self.reschedule();
         renews.unwrap_or(false)
-    }
-}
-
-/// A drop guard that schedules the next renewal, even if the current renewal panics or its runtime
-/// shuts down.
-struct RenewalInFlight<U: Usage>(Arc<Lease<U>>);
-
-impl<U: Usage> Drop for RenewalInFlight<U> {
-    fn drop(&mut self) {
-        self.0.if_renewing(|renewing| renewing.is_in_flight = false);
-        self.0.reschedule();
     }
 }
 

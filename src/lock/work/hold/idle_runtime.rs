@@ -7,6 +7,7 @@
 //! Another task that blocks the thread looks the same. A server's runtime is always polled, so its
 //! requests are exempt, and keep their locks while the thread is blocked.
 
+use std::mem::DropGuard;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -43,17 +44,9 @@ impl OneThread {
     }
 
     /// The work counts as being polled until the result is dropped.
-    pub(crate) fn polled(&self) -> Polled<'_> {
+    pub(crate) fn polled(&self) -> impl Sized {
         self.is_polled.store(true, Ordering::Relaxed);
-        Polled(self)
-    }
-}
-
-pub(crate) struct Polled<'a>(&'a OneThread);
-
-impl Drop for Polled<'_> {
-    fn drop(&mut self) {
-        self.0.is_polled.store(false, Ordering::Relaxed);
+        DropGuard::new(&self.is_polled, |is_polled| is_polled.store(false, Ordering::Relaxed))
     }
 }
 
