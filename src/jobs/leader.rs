@@ -1,7 +1,7 @@
 //! Leader election, for work that runs on one instance at a time: [`Locker::run_as_leader`].
 
 use std::convert::Infallible;
-use std::future::{Future, pending};
+use std::future::pending;
 use std::mem::DropGuard;
 use std::ops::Deref;
 use std::panic::AssertUnwindSafe;

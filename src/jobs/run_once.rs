@@ -2,7 +2,6 @@
 
 mod success;
 
-use std::future::Future;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;

@@ -3,7 +3,6 @@
 //!
 //! No values are passed between callers, so values need not be `Clone`.
 
-use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -5,7 +5,6 @@
 
 use std::cell::Cell;
 use std::fmt::Write as _;
-use std::future::Future;
 use std::panic::catch_unwind;
 use std::sync::atomic::{AtomicU64, Ordering};
 

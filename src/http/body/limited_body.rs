@@ -2,7 +2,6 @@
 //! the body before locking or streams it to the handler.
 
 use std::error::Error;
-use std::future::Future;
 use std::iter::successors;
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};

@@ -6,7 +6,6 @@
 //! only for `axum::body::Body` and `RequestBody`, which are detected by downcasting through `Any`.
 
 use std::any::Any;
-use std::future::Future;
 use std::mem::take;
 use std::pin::Pin;
 use std::sync::Arc;

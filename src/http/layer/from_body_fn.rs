@@ -1,7 +1,6 @@
 //! [`LockLayer::from_body_fn`].
 
 use std::convert::identity;
-use std::future::Future;
 
 use bytes::Bytes;
 use http::request::Parts;

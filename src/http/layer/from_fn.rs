@@ -1,7 +1,6 @@
 //! Key functions that take axum's extractors: [`LockLayer::from_fn`].
 
 use std::convert::Infallible;
-use std::future::Future;
 use std::mem::take;
 
 use ::axum::RequestExt;

@@ -1,7 +1,6 @@
 //! Counts a handler that is dropped with its request, as by a disconnect or an outer timeout.
 
 use std::cell::Cell;
-use std::future::Future;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 

@@ -2,7 +2,6 @@
 //! layer is left to see its result.
 
 use std::any::Any;
-use std::future::Future;
 use std::mem::DropGuard;
 use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::sync::{Arc, LazyLock};

@@ -1,6 +1,6 @@
 //! Notifies nested lock layers that the client disconnected.
 
-use std::future::{Future, poll_fn};
+use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::Poll;

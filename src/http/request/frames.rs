@@ -1,6 +1,5 @@
 //! [`Frames`]: finds the end of a response before the server sends it.
 
-use std::future::Future;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 

@@ -1,6 +1,6 @@
 //! Calls the inner service, with or without locks.
 
-use std::future::{Future, poll_fn};
+use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::Poll;
 

@@ -1,6 +1,5 @@
 //! A handler as [`Work`], and what its response means for its locks.
 
-use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};

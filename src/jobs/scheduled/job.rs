@@ -1,7 +1,7 @@
 //! A job's main loop on one instance: sleeps until each tick is due, then [tracks](super::follow)
 //! that tick until its outcome is known.
 
-use std::future::{Future, pending};
+use std::future::pending;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;

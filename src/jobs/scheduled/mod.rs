@@ -69,7 +69,6 @@ mod ticker;
 mod retry_policy;
 mod run;
 
-use std::future::Future;
 use std::time::Duration;
 
 use futures_util::FutureExt;

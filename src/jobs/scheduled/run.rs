@@ -5,7 +5,6 @@
 //! If the job's tokio runtime stalls during those steps, the background task releases the locks, so
 //! that other instances can take over.
 
-use std::future::Future;
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::ops::Range;
 use std::panic::AssertUnwindSafe;

@@ -1,6 +1,5 @@
 //! Acquires the keys of one call or request, and counts that call.
 
-use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -1,7 +1,7 @@
 //! Releases the locks that a call has acquired but not yet returned, if its future is no longer polled.
 //! `engine/claim/revoke.rs` has the rule.
 
-use std::future::{Future, poll_fn};
+use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::Poll;

@@ -1,6 +1,5 @@
 //! Coordinates the graceful shutdown of a server and its locker: [`Locker::serve_until`].
 
-use std::future::{Future, IntoFuture};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;

@@ -1,6 +1,5 @@
 //! Runs work under one key: [`Locker::with_lock`] and its variants.
 
-use std::future::Future;
 use std::pin::Pin;
 use std::time::Duration;
 

@@ -1,7 +1,5 @@
 //! Runs work under several keys: [`Locker::with_locks`].
 
-use std::future::Future;
-
 use super::Locker;
 use super::with_lock::run;
 use crate::error::LockError;

@@ -20,7 +20,6 @@ mod rules;
 mod run;
 mod scope;
 
-use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -1,6 +1,6 @@
 //! Runs work under locks that the caller already has: [`HeldLock::run`] and [`HeldLocks::run`].
 
-use std::future::{Future, poll_fn};
+use std::future::poll_fn;
 use std::slice;
 use std::sync::Arc;
 
