@@ -4,7 +4,7 @@ use bytes::Bytes;
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
 use http::request::Parts;
 use http::{HeaderMap, Version};
-use http_body::Frame;
+use http_body::{Frame, SizeHint};
 use http_body_util::combinators::UnsyncBoxBody;
 use tower::BoxError;
 
@@ -14,6 +14,15 @@ pub(super) type NextFrame = Option<Result<Frame<Bytes>, BoxError>>;
 #[inline]
 pub(super) fn data_length(frame: &Frame<Bytes>) -> u64 {
     frame.data_ref().map_or(0, |data| data.len() as u64)
+}
+
+/// Reduces `size` to what remains after `frame`.
+pub(super) fn subtract(size: &mut SizeHint, frame: &Frame<Bytes>) {
+    let length = data_length(frame);
+    size.set_lower(size.lower().saturating_sub(length));
+    if let Some(upper) = size.upper() {
+        size.set_upper(upper.saturating_sub(length));
+    }
 }
 
 #[inline]

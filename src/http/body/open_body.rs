@@ -15,7 +15,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::Version;
 use http::request::Parts;
-use http_body::{Body, Frame, SizeHint};
+use http_body::{Body, SizeHint};
 use http_body_util::BodyExt;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
@@ -29,7 +29,7 @@ use super::expect::awaits_continue;
 use super::read_ahead::{MAX_BODY, ReadAhead};
 use super::request_body::RequestBody;
 use super::taken_body::TakenBody;
-use crate::http::is_grpc;
+use crate::http::{NextFrame, is_grpc};
 use crate::lock::{current_work, until_first_wait};
 
 /// How long a request waits for its lock before the layer starts buffering its body. The delay
@@ -200,10 +200,7 @@ impl Body for DiscardOnDrop {
     type Data = Bytes;
     type Error = BoxError;
 
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<NextFrame> {
         let polled = Pin::new(&mut self.body).poll_frame(cx);
         self.is_arriving = !matches!(polled, Poll::Ready(None | Some(Err(_))));
         polled

@@ -15,7 +15,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::task::AbortOnDropHandle;
 use tower::BoxError;
 
-use crate::http::{BoxBody, NextFrame};
+use crate::http::{BoxBody, NextFrame, subtract};
 
 /// The memory limit for a layer's buffered bodies, per HTTP version. It equals the default of
 /// `max_buffered`.
@@ -173,10 +173,7 @@ impl Body for ReadAhead {
     type Data = Bytes;
     type Error = BoxError;
 
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<NextFrame> {
         if self.copies.is_empty()
             && let Some(last_read) = &mut self.last_read
         {
@@ -193,11 +190,8 @@ impl Body for ReadAhead {
             (self.copies, self.memory) = (VecDeque::new(), None);
         }
         let Some(next) = next else { return Pin::new(&mut self.rest).poll_frame(cx) };
-        let length = next.as_ref().ok().and_then(Frame::data_ref).map_or(0, |data| data.len() as u64);
-        let size = &mut self.size;
-        size.set_lower(size.lower().saturating_sub(length));
-        if let Some(upper) = size.upper() {
-            size.set_upper(upper.saturating_sub(length));
+        if let Ok(frame) = &next {
+            subtract(&mut self.size, frame);
         }
         Poll::Ready(Some(next))
     }

@@ -13,7 +13,7 @@ use tower::BoxError;
 
 use super::limited_body::with_more;
 use super::memory::Reservation;
-use crate::http::BoxBody;
+use crate::http::{BoxBody, NextFrame};
 
 /// The request body that [`LockLayer::from_body_fn`](crate::LockLayer::from_body_fn) passes to the
 /// inner service. Yields the bytes and trailers that the client sent.
@@ -154,10 +154,7 @@ impl Body for RequestBody {
     type Data = Bytes;
     type Error = BoxError;
 
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<NextFrame> {
         self.reservation = None;
         if !self.data.is_empty() {
             return Poll::Ready(Some(Ok(Frame::data(std::mem::take(&mut self.data)))));

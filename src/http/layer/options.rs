@@ -9,7 +9,6 @@ use http::Method;
 use http::request::Parts;
 
 use super::LockLayer;
-use crate::http::options::client_timeout::ClientTimeout;
 use crate::http::options::policy::{HoldUntil, OnDisconnect, OnStoreError, ReleaseMode};
 use crate::http::rejection::Rejection;
 use crate::http::rejection::custom::IntoErrorResponse;
@@ -202,6 +201,6 @@ impl<K: Clone> LockLayer<K> {
         self,
         timeout: impl Fn(&Parts) -> Option<Duration> + Send + Sync + 'static,
     ) -> Self {
-        self.change(|layer_state| layer_state.client_timeout = ClientTimeout::new(timeout))
+        self.change(|layer_state| layer_state.client_timeout = Arc::new(timeout))
     }
 }

@@ -1,27 +1,11 @@
 //! Reads the client's timeout from a request, to cap how long the request waits for a lock.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use http::request::Parts;
 use http::{HeaderName, HeaderValue};
 
 static GRPC_TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
-
-type Timeout = dyn Fn(&Parts) -> Option<Duration> + Send + Sync;
-
-#[derive(Clone)]
-pub(crate) struct ClientTimeout(Arc<Timeout>);
-
-impl ClientTimeout {
-    pub(crate) fn new(timeout: impl Fn(&Parts) -> Option<Duration> + Send + Sync + 'static) -> Self {
-        Self(Arc::new(timeout))
-    }
-
-    pub(crate) fn of(&self, head: &Parts) -> Option<Duration> {
-        (self.0)(head)
-    }
-}
 
 /// Returns how long a request may wait for its lock, so that its client still gets the answer.
 ///
@@ -33,10 +17,9 @@ pub(crate) fn longest_wait(timeout: Duration, handler_time: Duration) -> Duratio
     (timeout - timeout / 10).saturating_sub(handler_time).max(timeout / 2)
 }
 
-impl Default for ClientTimeout {
-    fn default() -> Self {
-        Self::new(|head| head.headers.get(&GRPC_TIMEOUT).and_then(grpc_timeout))
-    }
+/// The default of `LockLayer::client_timeout`.
+pub(super) fn of_grpc(head: &Parts) -> Option<Duration> {
+    head.headers.get(&GRPC_TIMEOUT).and_then(grpc_timeout)
 }
 
 /// Parses `grpc-timeout`: at most eight digits and a unit.

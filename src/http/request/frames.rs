@@ -30,11 +30,7 @@ pub(super) struct Frames<B> {
     pub(super) ahead: [Option<Result<Frame<Bytes>, BoxError>>; 2],
 }
 
-impl<B> Frames<B>
-where
-    B: Body<Data = Bytes>,
-    B::Error: Into<BoxError>,
-{
+impl<B: Body<Data = Bytes, Error: Into<BoxError>>> Frames<B> {
     pub(super) fn new(inner: Work<Source<B>>, size: SizeHint) -> Self {
         let unread = inner.get().and_then(|source| source.unread);
         Self { inner: Some(inner), size, unread, time_to_end: None, ahead: [None, None] }
