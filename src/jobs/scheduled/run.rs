@@ -25,7 +25,7 @@ use crate::jobs::failure::describe_panic;
 use crate::jobs::schedule::Tick;
 use crate::jobs::shared::{Priority, Ticket};
 use crate::lock::{HeldLock, ProvisionalLocks, Reference, Work, WorkKind};
-use crate::telemetry::{Details, Event, RunOutcome};
+use crate::telemetry::{CountedRun, Details, Event, RunOutcome};
 
 /// The positions of a run's two locks in `ProvisionalLocks`. `KEY` locks the job as a whole, and
 /// `MARK` locks one tick (due time) of the job.
@@ -217,7 +217,7 @@ impl Job {
                 .await
                 .unwrap_or_else(|panic| WorkEnd::Panic(describe_panic(&*panic)))
         };
-        let mut counted = self.metrics.run_started();
+        let mut counted = CountedRun::new(self.locker.metrics());
         let result = Work::new(scope, Box::pin(work)).await;
         let (outcome, reason) = match result {
             Ok(WorkEnd::Success) => (RunOutcome::Succeeded, None),

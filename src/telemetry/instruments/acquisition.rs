@@ -83,20 +83,18 @@ impl<'a> AcquisitionMetrics<'a> {
     #[cold]
     pub(crate) fn failed(&mut self, key: &LockKey, error: &AcquireError, is_own: bool) {
         self.outcome = AcquisitionOutcome::of(error);
+        let log = self.metrics.log();
         if let AcquireError::Contended(holder) = error {
             let wait = self.metrics.clock().now().since(self.started);
             let _span = self.span.as_ref().map(Span::enter);
             // Acquiring a lock that the caller already holds is a mistake, unless the key is a
             // semaphore: one handler may take several places.
             if is_own && !key.has_limit() {
-                return self.metrics.log().of_key(Event::AcquiredTwice, key);
+                return log.of_key(Event::AcquiredTwice, key);
             }
             if holder.is_assumed {
                 let reason = &"too many calls in this process are trying to acquire the key";
-                return self
-                    .metrics
-                    .log()
-                    .write(Event::QueueFull, Details { reason: Some(reason), ..Details::of(key) });
+                return log.write(Event::QueueFull, Details { reason: Some(reason), ..Details::of(key) });
             }
             let event = if holder.is_in_this_process() {
                 Event::HeldHere
@@ -108,14 +106,14 @@ impl<'a> AcquisitionMetrics<'a> {
                 Event::HeldElsewhere
             };
             let details = Details { attempts: Some(self.attempts), wait: Some(wait), ..Details::of(key) };
-            self.metrics.log().write(event, Details { holder: Some(holder), ..details });
+            log.write(event, Details { holder: Some(holder), ..details });
         } else if let AcquireError::QueueFull = error {
             let key = self.metrics.key_display().show(key);
             let reason = format_args!(
                 "the queue for the key {key} has reached max_waiters, or too many requests are \
                      waiting across all keys"
             );
-            self.metrics.log().refused(Event::QueueFull, &reason);
+            log.refused(Event::QueueFull, &reason);
         }
     }
 

@@ -7,7 +7,6 @@
 //! The sketch has a known error bound.
 
 use std::collections::HashMap;
-use std::fmt;
 use std::time::Duration;
 
 use datasketches::frequencies::{ErrorType, FrequentItemsSketch};
@@ -42,24 +41,9 @@ impl HotKeys {
     pub(crate) fn hottest(&self, of: Option<&str>, now: Moment) -> Vec<HotKeyCount> {
         let mut windows = self.0.lock();
         let asked_for = windows.iter_mut().filter(|(lock, _)| of.is_none_or(|of| of == **lock));
-        let mut hottest: Vec<_> = asked_for
-            .flat_map(|(lock, windows)| {
-                windows.hottest(now).into_iter().map(|(key, count, error)| HotKeyCount {
-                    lock,
-                    key,
-                    count,
-                    error,
-                })
-            })
-            .collect();
+        let mut hottest: Vec<_> = asked_for.flat_map(|(lock, windows)| windows.hottest(lock, now)).collect();
         hottest.sort_by(|a, b| b.count.cmp(&a.count).then_with(|| a.key.as_bytes().cmp(b.key.as_bytes())));
         hottest
-    }
-}
-
-impl fmt::Debug for HotKeys {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("HotKeys")
     }
 }
 
@@ -94,9 +78,8 @@ impl Windows {
         }
     }
 
-    /// Returns the most contended keys across both windows, as
-    /// `(key, count, maximum overestimate)`.
-    fn hottest(&mut self, now: Moment) -> Vec<(LockKey, u64, u64)> {
+    /// Returns the most contended keys across both windows.
+    fn hottest(&mut self, lock: &'static str, now: Moment) -> Vec<HotKeyCount> {
         self.advance(now);
         let both = match (&self.current, &self.earlier) {
             (Some(current), Some(earlier)) => {
@@ -107,9 +90,11 @@ impl Windows {
             (one, other) => one.clone().or_else(|| other.clone()),
         };
         let rows = both.map(|both| both.frequent_items(ErrorType::NoFalseNegatives)).unwrap_or_default();
-        let rows = rows.iter().take(MOST);
-        rows.map(|row| (row.item().clone(), row.upper_bound(), row.upper_bound() - row.lower_bound()))
-            .collect()
+        let counts = rows.iter().take(MOST).map(|row| {
+            let count = row.upper_bound();
+            HotKeyCount { lock, key: row.item().clone(), count, error: count - row.lower_bound() }
+        });
+        counts.collect()
     }
 }
 

@@ -72,10 +72,6 @@ impl JobMetrics {
         Self { metrics: metrics.clone(), key, gauges, throttles: Arc::default() }
     }
 
-    pub(crate) fn run_started(&self) -> CountedRun {
-        CountedRun::new(&self.metrics)
-    }
-
     /// Sets the job's deadline gauge from `run`, the current or next run. If an earlier run has yet
     /// to succeed, its deadline stays in the gauge, so that the job still shows as overdue.
     pub(crate) fn awaits(&self, run: ExpectedRun) {

@@ -2,17 +2,19 @@
 //! request, whether the recorder is installed before or after the layers are built.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use super::process_wide::{self, HasSeries};
 use super::store::StoreMetrics;
 use super::zero_series::{register_job_counter, register_leader, register_lock};
 use crate::telemetry::log::throttle::contain_panic;
 use crate::telemetry::names::{JOB_MISSED_TICKS, JOB_RUNS};
 use crate::telemetry::recorder::once::OncePerRecorder;
+
+/// The lockers of this process, for a recorder that is installed after they were built.
+static LOCKERS: Mutex<Vec<Weak<LockNames>>> = Mutex::new(Vec::new());
 
 /// The lock names of one locker and of all lockers that are derived from it.
 pub(crate) struct LockNames {
@@ -54,7 +56,9 @@ impl LockNames {
     pub(crate) fn new(store: StoreMetrics) -> Arc<Self> {
         contain_panic(|| store.register());
         let names = Arc::new(Self { store, registered: OncePerRecorder::default(), names: Mutex::default() });
-        process_wide::add_locker(Arc::<Self>::downgrade(&names));
+        let mut lockers = LOCKERS.lock();
+        lockers.retain(|locker| locker.strong_count() > 0);
+        lockers.push(Arc::downgrade(&names));
         names
     }
 
@@ -110,8 +114,9 @@ impl LockNames {
     }
 }
 
-impl HasSeries for LockNames {
-    fn register_series(&self) {
-        self.register();
-    }
+/// Registers the series of all lockers. The recorder is application code, so it is called without the mutex.
+#[cfg(feature = "prometheus")]
+pub(crate) fn register_all() {
+    let lockers: Vec<_> = LOCKERS.lock().iter().filter_map(Weak::upgrade).collect();
+    lockers.iter().for_each(|locker| locker.register());
 }

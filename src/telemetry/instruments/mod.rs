@@ -12,7 +12,7 @@
 //! | `hot_keys` | the most contended keys |
 //! | `lock_names` | the lock names of a locker, so that their series exist before the first request |
 //! | `zero_series` | creates each series with the value zero |
-//! | `process_wide` | the state that all lockers of the process share |
+//! | `process_wide` | the gauges that all lockers of the process share |
 
 pub(crate) mod acquisition;
 pub(crate) mod call;

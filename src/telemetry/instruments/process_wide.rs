@@ -7,7 +7,6 @@
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::sync::Weak;
 
 use parking_lot::Mutex;
 
@@ -18,33 +17,8 @@ use crate::telemetry::names::OLDEST_HOLD;
 use crate::telemetry::recorder::series_key::gauge;
 use crate::telemetry::recorder::versions::current_recorder;
 
-static REGISTRY: Mutex<Registry> = Mutex::new(Registry { lockers: Vec::new(), reports: BTreeMap::new() });
-
-struct Registry {
-    lockers: Vec<Weak<dyn HasSeries>>,
-    /// For each series, maps each currently reported value to the number of sources reporting it.
-    reports: BTreeMap<Series, BTreeMap<u64, u32>>,
-}
-
-/// The registry's interface to a locker. Lets `prometheus::install` register the series for lockers
-/// that were built before the recorder was installed.
-pub(crate) trait HasSeries: Send + Sync {
-    #[cfg_attr(not(feature = "prometheus"), allow(dead_code))]
-    fn register_series(&self);
-}
-
-pub(crate) fn add_locker(locker: Weak<dyn HasSeries>) {
-    let lockers = &mut REGISTRY.lock().lockers;
-    lockers.retain(|locker| locker.strong_count() > 0);
-    lockers.push(locker);
-}
-
-/// Returns a snapshot of the live lockers. Registering a locker's series takes the registry mutex,
-/// so doing that while iterating over the registry itself would deadlock.
-#[cfg(feature = "prometheus")]
-pub(crate) fn lockers() -> Vec<std::sync::Arc<dyn HasSeries>> {
-    REGISTRY.lock().lockers.iter().filter_map(Weak::upgrade).collect()
-}
+/// For each series, maps each currently reported value to the number of sources reporting it.
+static REPORTS: Mutex<BTreeMap<Series, BTreeMap<u64, u32>>> = Mutex::new(BTreeMap::new());
 
 /// The name and the value of a label.
 type Label = (&'static str, &'static str);
@@ -62,11 +36,11 @@ impl Series {
     }
 
     fn add(self, value: u64) {
-        *REGISTRY.lock().reports.entry(self).or_default().entry(value).or_default() += 1;
+        *REPORTS.lock().entry(self).or_default().entry(value).or_default() += 1;
     }
 
     fn remove(self, value: u64) {
-        if let Entry::Occupied(mut count) = REGISTRY.lock().reports.entry(self).or_default().entry(value) {
+        if let Entry::Occupied(mut count) = REPORTS.lock().entry(self).or_default().entry(value) {
             *count.get_mut() -= 1;
             if *count.get() == 0 {
                 count.remove();
@@ -79,8 +53,8 @@ impl Series {
     fn publish(self, show: impl FnOnce(Option<u64>) -> f64) {
         // Hold the mutex until the gauge is set, so that this call cannot overwrite another
         // thread's newer value with a stale one.
-        let registry = REGISTRY.lock();
-        let lowest = registry.reports.get(&self).and_then(|values| values.keys().next().copied());
+        let reports = REPORTS.lock();
+        let lowest = reports.get(&self).and_then(|values| values.keys().next().copied());
         gauge(self.gauge, &[self.label]).set(show(lowest));
     }
 }

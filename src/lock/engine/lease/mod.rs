@@ -19,7 +19,6 @@ mod snapshot;
 mod validity;
 
 use std::fmt;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -41,7 +40,7 @@ use crate::error::LostReason;
 use crate::key::LockKey;
 use crate::store::OwnerToken;
 use crate::sync::{Mutex, MutexGuard};
-use crate::telemetry::{Event, HoldMetrics, LockMetrics, LogLine, ReleaseOutcome};
+use crate::telemetry::{Event, HoldMetrics, LockMetrics, LogLine, ReleaseOutcome, contain_panic};
 
 /// The maximum duration for [`HeldLock::hold_at_least`](crate::HeldLock::hold_at_least), long
 /// enough for a yearly job.
@@ -290,10 +289,10 @@ impl<U: Usage> Lease<U> {
         self.context().typical_hold.add(self.held_for(now));
         // Catch panics from the application's metrics recorder. Unwinding would skip the caller's
         // cleanup and leave the token in the store.
-        let _ = catch_unwind(AssertUnwindSafe(move || {
+        contain_panic(move || {
             metrics.ended(outcome, loss, report);
             self.metrics().released(outcome, now, self.held_for(now));
-        }));
+        });
     }
 }
 

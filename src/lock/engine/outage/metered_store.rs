@@ -3,7 +3,6 @@
 //! detection.
 
 use std::fmt::Debug;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -18,7 +17,7 @@ use crate::store::{
     Acquire, AcquirePlace, Attempt, ChangeSink, Check, Fence, Holder, KeyWatch, LockStore, Looking,
     Operation, Owned, OwnerToken, Release, Renewal, ServerMonitor, StoreError, Unanswered,
 };
-use crate::telemetry::StoreMetrics;
+use crate::telemetry::{StoreMetrics, contain_panic};
 
 type Command<'a, T> = BoxFuture<'a, Result<T, StoreError>>;
 
@@ -73,12 +72,12 @@ impl Meter {
         if error.is_none() {
             self.availability.any_answered(now);
         }
-        let _ = catch_unwind(AssertUnwindSafe(|| {
+        contain_panic(|| {
             self.metrics.operation_finished(operation, now, now.since(started), error);
             if reconnects > 0 {
                 self.metrics.reconnected(reconnects);
             }
-        }));
+        });
     }
 }
 
