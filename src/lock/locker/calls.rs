@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::acquire::{StartDelay, acquire};
 use super::{Locker, several};
 use crate::error::AcquireError;
 use crate::key::LockKey;
@@ -48,16 +47,6 @@ impl Locker {
         result
     }
 
-    /// Acquires `key`, adding the locker's prefix if it is missing. Also waits out any delay after
-    /// a Redis restart, so the caller can start work immediately.
-    pub(crate) fn run_acquisition(
-        &self,
-        key: &LockKey,
-        options: AcquireOptions,
-    ) -> impl Future<Output = Result<Reference, AcquireError>> {
-        acquire(self, self.context.prefixed(key), options, StartDelay::Await)
-    }
-
     /// Acquires all `keys`, and counts that as one call. Returns one lock for each distinct key,
     /// sorted by key.
     pub(crate) async fn run_call_of_all(
@@ -71,7 +60,7 @@ impl Locker {
         }
         let mut call = CallMetrics::new(self.metrics(), options.arrived);
         let result = match keys {
-            [key] => match acquire(self, self.context.prefixed(key), options, StartDelay::Await).await {
+            [key] => match self.run_acquisition(key, options).await {
                 Ok(lock) => Ok(Locks::from([lock])),
                 Err(error) => Err(error.of_key(key)),
             },
