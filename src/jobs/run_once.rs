@@ -14,7 +14,7 @@ use self::success::Success;
 use super::standby::Standby;
 use crate::error::{AcquireError, LockError, LostReason};
 use crate::key::LockKey;
-use crate::lock::{HeldLock, IfHeld, Locker, Reference, Work, WorkKind, boxed_work, current_work};
+use crate::lock::{HeldLock, Locker, Reference, Work, WorkKind, boxed_work, current_work};
 use crate::store::Holder;
 use crate::telemetry::{CountedRun, Event, RunOutcome};
 
@@ -195,7 +195,7 @@ impl Locker {
     /// Acquires `key`, however long that takes. Returns `None` if the work has succeeded.
     async fn acquire_unless_done(&self, key: &LockKey) -> Result<Option<Reference>, AcquireError> {
         self.register_job();
-        let options = self.despite_outage(IfHeld::Skip, self.settings().max_wait());
+        let options = self.despite_outage(self.settings().max_wait());
         // The metrics count and time only this first acquisition. A wait of hours is no slow call.
         let refusal = match self.run_call(key, options).await {
             Err(error) if error.is_busy() => error,
@@ -238,7 +238,7 @@ impl Locker {
                 return Ok(None);
             }
             // The holder survives an outage of up to a TTL, so this call does too.
-            let options = self.despite_outage(IfHeld::StandBy, settings.max_wait().max(settings.ttl()));
+            let options = self.despite_outage(settings.max_wait().max(settings.ttl())).or_stand_by();
             match standby.acquire(options).await {
                 Err(error) if holder_in(&error).is_some_and(Holder::is_finished) => return Ok(None),
                 Err(error) if error.is_busy() => {}

@@ -14,9 +14,7 @@ use crate::clock::Moment;
 use crate::error::{AcquireError, LockError};
 use crate::jobs::shared::{Filled, Woken};
 use crate::key::LockKey;
-use crate::lock::{
-    AcquireOptions, HeldLock, IfHeld, Locker, Scope, Work, WorkKind, boxed_work, current_work,
-};
+use crate::lock::{HeldLock, Locker, Scope, Work, WorkKind, boxed_work, current_work};
 use crate::telemetry::{AcquisitionOutcome, CallMetrics, Details, Event};
 
 /// How often a caller waiting for a cache fill polls the lock if the store does not send change
@@ -246,8 +244,7 @@ impl Locker {
                 // One more attempt either acquires the lock or returns an error that identifies the holder.
                 let is_last = self.now() >= end;
                 let options = self.waiting(Duration::ZERO);
-                let if_held = if is_last { IfHeld::Wait } else { IfHeld::Skip };
-                match self.run_acquisition(key, AcquireOptions { if_held, ..options }).await {
+                match self.run_acquisition(key, if is_last { options } else { options.or_skip() }).await {
                     Err(error) if error.is_busy() && is_last => {
                         let details = Details { max_wait: Some(longest_wait), ..Details::of(key) };
                         self.metrics().log().write(Event::NoFill, details);

@@ -30,7 +30,7 @@ use super::read_ahead::{MAX_BODY, ReadAhead};
 use super::request_body::RequestBody;
 use super::taken_body::TakenBody;
 use crate::http::{NextFrame, is_grpc};
-use crate::lock::{current_work, until_first_wait};
+use crate::lock::{Locker, current_work};
 
 /// How long a request waits for its lock before the layer starts buffering its body. The delay
 /// spares uncontended requests, which need only one round trip, the cost of copying the body.
@@ -134,7 +134,7 @@ impl<'a> OpenBody<'a> {
         budget: &Arc<Semaphore>,
     ) -> F::Output {
         if self.is_small()
-            && let Some(result) = until_first_wait(&mut acquiring).await
+            && let Some(result) = Locker::until_first_wait(&mut acquiring).await
         {
             return result;
         }

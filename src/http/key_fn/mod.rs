@@ -96,18 +96,17 @@ impl<B> FromFn<B> {
         if coverage == Coverage::Excluded {
             return Ok((Derived::Unlocked(BypassReason::Disabled), body, None));
         }
-        let (clock, metrics) = (layer_state.locker.clock(), layer_state.locker.metrics());
-        let started = clock.now();
+        let started = layer_state.locker.now();
         let mut upload = self.upload(head, body, layer_state);
         let keys = self.call(head, &mut upload).await;
         if let Err(refusal) = &keys {
-            self.log(refusal, metrics);
+            self.log(refusal, layer_state.locker.metrics());
             upload.discard();
         }
         let derived = match keys? {
             Some(mut keys) => {
                 if let Some(listed) = &mut keys.listed {
-                    listed.spent = clock.now().since(started);
+                    listed.spent = layer_state.locker.now().since(started);
                 }
                 Derived::Keys(keys)
             }

@@ -20,7 +20,7 @@ use tokio::time::timeout;
 use super::locks::RequestLocks;
 use super::writes::is_grpc_timeout;
 use crate::http::data_length;
-use crate::lock::{Cause, Effect, Work, WorkKind, current_work};
+use crate::lock::{Effect, Work, WorkKind, current_work};
 
 /// How long a body that may write gets to end after the last byte of an HTTP/1 response, as for the read
 /// that finds the end of a file. A stream can also stay open after its last byte, so the body then counts
@@ -103,7 +103,7 @@ fn finish<B: Body<Data = Bytes> + Send + 'static>(mut stream: Work<Source<B>>) -
         };
         match timeout(limit, discard).await {
             Ok(()) => stream.end(),
-            Err(_) => stream.cut(Cause::SlowBody),
+            Err(_) => stream.cut_slow_body(),
         }
     })
 }

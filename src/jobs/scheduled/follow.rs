@@ -187,9 +187,8 @@ impl Job {
     /// per-tick lock (the mark), because reading the record too would double the number of
     /// commands.
     async fn poll_mark(&self, followed: &Followed, limit: Duration) {
-        let clock = self.locker.clock();
-        let end = clock.now() + limit;
-        while clock.now() + followed.retry_after < end {
+        let end = self.locker.now() + limit;
+        while self.locker.now() + followed.retry_after < end {
             sleep(followed.retry_after).await;
             let _ticket = followed.timed(|| self.group.store_ticket(polling_priority(&followed.tick))).await;
             let mark = Box::pin(self.record.mark(unix_millis(followed.tick.due))).await;
@@ -197,7 +196,7 @@ impl Job {
                 return;
             }
         }
-        sleep(end.since(clock.now())).await;
+        sleep(end.since(self.locker.now())).await;
     }
 
     async fn wait_and_read(&mut self, followed: &Followed, status: Status) -> Status {
@@ -268,7 +267,7 @@ impl Job {
                 Status::ThisTickRunning
             }
             Some(record) if record.state == TryState::Running => Status::OtherTickRunning,
-            record => match followed.retries.wait(record, version.age, self.locker.clock()) {
+            record => match followed.retries.wait(record, version.age, &self.locker) {
                 Duration::ZERO => Status::Open,
                 pause => Status::Paused(pause),
             },

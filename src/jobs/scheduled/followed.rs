@@ -8,7 +8,7 @@ use super::retry_policy::RetryPolicy;
 use crate::jobs::schedule::Tick;
 use crate::jobs::shared::{Priority, Ticket};
 use crate::jobs::standby::Standby;
-use crate::lock::{AcquireOptions, IfHeld, Locker, ProvisionalLocks};
+use crate::lock::{AcquireOptions, Locker, ProvisionalLocks};
 use crate::store::OwnerToken;
 
 /// The tick (due time) that this instance is trying to run, or whose result it is waiting for.
@@ -68,10 +68,9 @@ impl Followed {
     /// Adds the wait for a store ticket to `waited_for_store`. `acquire` is a closure because a
     /// future in an argument would take up twice its size in each waiting job.
     pub(super) async fn timed<F: Future<Output = Ticket>>(&self, acquire: impl FnOnce() -> F) -> Ticket {
-        let clock = self.locker.clock();
-        let began = clock.now();
+        let began = self.locker.now();
         let ticket = acquire().await;
-        *self.waited_for_store.lock() += clock.now().since(began);
+        *self.waited_for_store.lock() += self.locker.now().since(began);
         ticket
     }
 
@@ -82,7 +81,7 @@ impl Followed {
     }
 
     pub(super) fn standing_by(&self) -> AcquireOptions {
-        AcquireOptions { if_held: IfHeld::StandBy, ..self.locker.skipping(Duration::ZERO) }
+        self.locker.skipping(Duration::ZERO).or_stand_by()
     }
 
     pub(super) fn provisional(&self) -> ProvisionalLocks {

@@ -63,7 +63,7 @@ impl Job {
             last_tried_here: None,
             max_tries: schedule.max_tries,
             max_concurrent: schedule.max_concurrent,
-            ticker: Ticker::new(schedule.clone(), locker.clock().clone(), metrics.clone()),
+            ticker: Ticker::new(schedule.clone(), locker.clone(), metrics.clone()),
             record: Reconciler::new(locker.clone(), key.clone(), schedule, metrics.clone(), &group),
             group,
             locker,

@@ -10,10 +10,9 @@ use tokio::time::sleep;
 
 use super::job::Job;
 use super::ticker::READ_EVERY;
-use crate::clock::Clock;
 use crate::error::LostReason;
 use crate::jobs::schedule::Tick;
-use crate::lock::HeldLock;
+use crate::lock::{HeldLock, Locker};
 use crate::telemetry::{Details, Event, JobMetrics};
 
 /// A try that began after its window.
@@ -23,19 +22,18 @@ use crate::telemetry::{Details, Event, JobMetrics};
 pub(super) struct LateRetry {
     tick: Tick,
     key: HeldLock,
-    clock: Clock,
+    locker: Locker,
     metrics: JobMetrics,
 }
 
 impl Job {
     /// Returns `None` unless a try of `tick` that starts now is late, and another tick follows.
     pub(super) fn late_retry(&self, tick: &Tick, key: &HeldLock) -> Option<LateRetry> {
-        let clock = self.locker.clock();
-        let is_late = tick.window < tick.retry_window && tick.age(clock.wall_time()) >= tick.window;
+        let is_late = tick.window < tick.retry_window && tick.age(self.locker.wall_time()) >= tick.window;
         (is_late && tick.period.is_some()).then(|| LateRetry {
             tick: *tick,
             key: key.watch(),
-            clock: clock.clone(),
+            locker: self.locker.clone(),
             metrics: self.metrics.clone(),
         })
     }
@@ -57,11 +55,11 @@ impl LateRetry {
     }
 
     fn time_left(&self) -> Duration {
-        self.tick.retry_window.saturating_sub(self.tick.age(self.clock.wall_time()))
+        self.tick.retry_window.saturating_sub(self.tick.age(self.locker.wall_time()))
     }
 
     async fn stop_in_time<T>(&self) -> T {
-        let longest_sleep = if self.clock.can_be_set() { READ_EVERY } else { Duration::MAX };
+        let longest_sleep = if self.locker.can_wall_time_jump() { READ_EVERY } else { Duration::MAX };
         while !self.time_left().is_zero() {
             sleep(self.time_left().min(longest_sleep)).await;
         }

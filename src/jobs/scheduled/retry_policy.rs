@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use super::record::format::{Record, TryState};
-use crate::clock::{Clock, Moment, unix_millis};
+use crate::clock::{Moment, unix_millis};
 use crate::jobs::schedule::{DEFAULT_MAX_TRIES, Tick};
+use crate::lock::Locker;
 
 /// The upper limit of [`RetryPolicy::poll_interval`].
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -85,7 +86,7 @@ impl RetryPolicy {
     /// Returns how long this instance must wait before the next try, or `Duration::MAX` if the tick
     /// must not be tried again. `age` is the time since `record` was written. Assumes that no try
     /// is running.
-    pub(super) fn wait(&self, record: Option<Record>, age: Duration, clock: &Clock) -> Duration {
+    pub(super) fn wait(&self, record: Option<Record>, age: Duration, locker: &Locker) -> Duration {
         let count = self.count(record);
         // Give up on this run if a later scheduled run has already started. The record has only one
         // attempt counter, so the two runs would keep resetting each other's count.
@@ -94,7 +95,7 @@ impl RetryPolicy {
         // still gets one attempt. Otherwise a broken instance with a fast clock could start every
         // run early and fail it, and the healthy instances would never run the job.
         let is_superseded = record.is_some_and(|record| {
-            record.tick > self.tick && (self.own.is_some() || record.tick <= unix_millis(clock.wall_time()))
+            record.tick > self.tick && (self.own.is_some() || record.tick <= unix_millis(locker.wall_time()))
         });
         if is_superseded || self.is_last(count) {
             return Duration::MAX;
@@ -113,6 +114,6 @@ impl RetryPolicy {
         let extra_delay = self.extra_delay() / (count - own.number + 1);
         let by_record =
             if record.is_some() { (pause + extra_delay).saturating_sub(age) } else { Duration::ZERO };
-        by_record.max(own.pauses_until.since(clock.now()))
+        by_record.max(own.pauses_until.since(locker.now()))
     }
 }

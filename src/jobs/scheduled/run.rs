@@ -11,7 +11,6 @@ use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use tokio_util::sync::CancellationToken;
 
 use super::admission::Admitted;
 use super::followed::{Followed, Status};
@@ -19,12 +18,12 @@ use super::job::Job;
 use super::record::format::TryState;
 use super::record::reconcile::LATE_END;
 use super::{CLOCK_DIFFERENCE, Run};
-use crate::clock::{Clock, WallTime, unix_millis};
+use crate::clock::{WallTime, unix_millis};
 use crate::error::{AcquireError, LostReason};
 use crate::jobs::failure::describe_panic;
 use crate::jobs::schedule::Tick;
 use crate::jobs::shared::{Priority, Ticket};
-use crate::lock::{HeldLock, ProvisionalLocks, Reference, Work, WorkKind};
+use crate::lock::{HeldLock, Locker, ProvisionalLocks, Reference, Work, WorkKind};
 use crate::telemetry::{CountedRun, Details, Event, RunOutcome};
 
 /// The positions of a run's two locks in `ProvisionalLocks`. `KEY` locks the job as a whole, and
@@ -42,13 +41,12 @@ const MIN_PERIOD_FOR_INFO_LOG: Duration = Duration::from_mins(1);
 /// The time range in which a tick's work may start. The shutdown signal closes the window early.
 pub(super) struct StartWindow {
     times: Range<WallTime>,
-    clock: Clock,
-    signalled: CancellationToken,
+    locker: Locker,
 }
 
 impl StartWindow {
     pub(super) fn is_open(&self) -> bool {
-        self.times.contains(&self.clock.wall_time()) && !self.signalled.is_cancelled()
+        self.times.contains(&self.locker.wall_time()) && !self.locker.stop_requested().is_cancelled()
     }
 }
 
@@ -130,8 +128,7 @@ impl Job {
     pub(super) fn start_window(&self, tick: &Tick) -> StartWindow {
         StartWindow {
             times: tick.due..tick.due + self.record.window_of(tick).max(MIN_START_WINDOW),
-            clock: self.locker.clock().clone(),
-            signalled: self.signalled.clone(),
+            locker: self.locker.clone(),
         }
     }
 

@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use crate::clock::{Clock, Moment, WallTime};
+use crate::clock::{Moment, WallTime};
 use crate::jobs::schedule::{NoTick, Schedule, Tick, just_before};
+use crate::lock::Locker;
 use crate::telemetry::{Event, ExpectedRun, JobMetrics};
 
 /// How often to re-read the wall clock while sleeping. Timers do not account for clock adjustments
@@ -39,7 +40,7 @@ impl From<Tick> for ExpectedRun {
 
 pub(super) struct Ticker {
     schedule: Schedule,
-    clock: Clock,
+    locker: Locker,
     metrics: JobMetrics,
     /// This process is done with all runs that were due up to this time. The time is kept in
     /// memory, so the process does not repeat those runs even if Redis loses its data.
@@ -55,22 +56,22 @@ pub(super) struct Ticker {
 }
 
 impl Ticker {
-    pub(super) fn new(schedule: Schedule, clock: Clock, metrics: JobMetrics) -> Self {
-        let now = clock.wall_time();
+    pub(super) fn new(schedule: Schedule, locker: Locker, metrics: JobMetrics) -> Self {
+        let now = locker.wall_time();
         Self {
             handled: schedule.earliest(now),
             started: now,
             delayed_until: None,
-            read: (now, clock.now()),
+            read: (now, locker.now()),
             schedule,
-            clock,
+            locker,
             metrics,
         }
     }
 
     /// Reads the wall clock, and logs if the clock was adjusted since the last call.
     pub(super) fn now(&mut self) -> WallTime {
-        let (wall, monotonic) = (self.clock.wall_time(), self.clock.now());
+        let (wall, monotonic) = (self.locker.wall_time(), self.locker.now());
         let unobserved = monotonic.since(self.read.1);
         let expected = self.read.0 + unobserved;
         self.read = (wall, monotonic);
@@ -181,7 +182,7 @@ impl Ticker {
             // 0.3 s, 1 s and 1 s. Jobs with different `wake_at` times then do their checks at
             // different instants.
             let slice = match rest.subsec_nanos() {
-                _ if !self.clock.can_be_set() => rest,
+                _ if !self.locker.can_wall_time_jump() => rest,
                 0 => READ_EVERY,
                 nanos => Duration::from_nanos(nanos.into()),
             };

@@ -19,15 +19,12 @@ impl Locker {
     /// Returns the options for an acquisition that gives up if the lock is held. Store errors are
     /// retried for up to `limit`, unless the store is already known to be down.
     pub(crate) fn skipping(&self, limit: Duration) -> AcquireOptions {
-        if self.is_store_down() {
-            return AcquireOptions { if_held: IfHeld::Skip, ..self.waiting(Duration::ZERO) };
-        }
-        self.despite_outage(IfHeld::Skip, limit)
+        if self.is_store_down() { self.waiting(Duration::ZERO).or_skip() } else { self.despite_outage(limit) }
     }
 
-    /// Returns the options for an acquisition that asks even a store that is known to be down.
-    pub(crate) fn despite_outage(&self, if_held: IfHeld, limit: Duration) -> AcquireOptions {
-        AcquireOptions { if_held, if_down: IfDown::Ask, ..self.waiting(limit) }
+    /// Like [`skipping`](Self::skipping), but asks even a store that is known to be down.
+    pub(crate) fn despite_outage(&self, limit: Duration) -> AcquireOptions {
+        AcquireOptions { if_down: IfDown::Ask, ..self.waiting(limit).or_skip() }
     }
 
     /// Creates the scope of work that the running code starts under `holds`.
@@ -86,6 +83,16 @@ impl Locker {
 }
 
 impl AcquireOptions {
+    /// Gives up if the lock is held, and counts that as skipped.
+    pub(crate) fn or_skip(self) -> Self {
+        Self { if_held: IfHeld::Skip, ..self }
+    }
+
+    /// Gives up if the lock is held, and reports no failure, because the caller tries again.
+    pub(crate) fn or_stand_by(self) -> Self {
+        Self { if_held: IfHeld::StandBy, ..self }
+    }
+
     /// Counts the result of a call that had these options.
     pub(super) fn count_call<T>(&self, call: &mut CallMetrics<'_>, result: Result<&T, &AcquireError>) {
         match result {

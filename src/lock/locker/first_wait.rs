@@ -6,8 +6,10 @@ use std::future::poll_fn;
 use std::pin::Pin;
 use std::task::Poll;
 
+use super::Locker;
+
 thread_local! {
-    /// Valid during one poll. A stale value is harmless, because [`until_first_wait`] resets it.
+    /// Valid during one poll. A stale value is harmless, because [`Locker::until_first_wait`] resets it.
     static HAS_WAITED: Cell<bool> = const { Cell::new(false) };
 }
 
@@ -16,15 +18,17 @@ pub(super) fn note_wait() {
     HAS_WAITED.set(true);
 }
 
-/// Polls an acquisition until it ends. Returns `None` as soon as it has to wait.
-pub(crate) fn until_first_wait<F: Future + Unpin>(
-    acquiring: &mut F,
-) -> impl Future<Output = Option<F::Output>> {
-    poll_fn(move |cx| {
-        HAS_WAITED.set(false);
-        match Pin::new(&mut *acquiring).poll(cx) {
-            Poll::Pending if HAS_WAITED.get() => Poll::Ready(None),
-            polled => polled.map(Some),
-        }
-    })
+impl Locker {
+    /// Polls an acquisition until it ends. Returns `None` as soon as it has to wait.
+    pub(crate) fn until_first_wait<F: Future + Unpin>(
+        acquiring: &mut F,
+    ) -> impl Future<Output = Option<F::Output>> {
+        poll_fn(move |cx| {
+            HAS_WAITED.set(false);
+            match Pin::new(&mut *acquiring).poll(cx) {
+                Poll::Pending if HAS_WAITED.get() => Poll::Ready(None),
+                polled => polled.map(Some),
+            }
+        })
+    }
 }

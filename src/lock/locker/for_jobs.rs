@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::Locker;
 use super::wait::until_vacant;
-use crate::clock::Moment;
+use crate::clock::{Moment, WallTime};
 use crate::key::LockKey;
 use crate::lock::engine::{LockContext, LongWait};
 use crate::telemetry::JobMetrics;
@@ -16,6 +16,16 @@ impl Locker {
     pub(crate) fn shared_state<T: Any + Default + Send + Sync>(&self) -> &T {
         let state = self.context.engine.upper_state.get_or_init(|| Box::new(T::default()));
         state.downcast_ref().unwrap_or_else(|| unreachable!("only `jobs` stores a value"))
+    }
+
+    /// The date and time that schedules follow.
+    pub(crate) fn wall_time(&self) -> WallTime {
+        self.context.engine.clock.wall_time()
+    }
+
+    /// Whether an operator or NTP can set [`wall_time`](Self::wall_time), so that a long sleep may miss a tick.
+    pub(crate) fn can_wall_time_jump(&self) -> bool {
+        self.context.engine.clock.can_be_set()
     }
 
     /// Calls `call` once at `at`, with the current time, even if the application's runtime is blocked.

@@ -180,7 +180,7 @@ impl Locker {
                  holder gets time to stop"
             ),
         );
-        self.context.engine.probe.meter.metrics.delayed();
+        self.context.engine.count_start_delay();
     }
 }
 

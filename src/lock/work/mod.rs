@@ -35,8 +35,8 @@ use tracing::{Instrument, Span};
 pub use self::guard::LockGuard;
 pub use self::held_lock::HeldLock;
 pub use self::held_locks::HeldLocks;
-pub(crate) use self::hold::{Cause, Hold, Locks, Parked, Reference, Uses};
-use self::hold::{LossSignal, OneThread};
+use self::hold::{Cause, LossSignal, OneThread};
+pub(crate) use self::hold::{Hold, Locks, Parked, Reference, Uses};
 use self::limit::Grace;
 use self::rules::{Around, IfDropped};
 pub(crate) use self::rules::{Effect, WorkKind};
@@ -186,9 +186,14 @@ impl<T> Work<T> {
         }
     }
 
+    /// Drops a response body that did not end in time after its client had left.
+    pub(crate) fn cut_slow_body(&mut self) {
+        self.cut(Cause::SlowBody);
+    }
+
     /// Drops work that has not ended.
     #[cold]
-    pub(crate) fn cut(&mut self, cause: Cause) {
+    fn cut(&mut self, cause: Cause) {
         // Only a fill is harmless and yet detached. Its task ends with the process, like that of a crash.
         let may_write = self.may_write() || cause == Cause::RuntimeEnded;
         if self.is_unfinished() && may_write {
