@@ -218,7 +218,7 @@ impl Locker {
         Ok(None)
     }
 
-    /// Waits until the holder of `key` has ended, and acquires the key unless it is kept as finished.
+    /// Waits until the holder of `key` has ended, and acquires the key unless it is in its cooldown.
     async fn take_over<F: Future<Output = Result<bool, AcquireError>>>(
         &self,
         key: &LockKey,

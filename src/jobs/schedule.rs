@@ -25,7 +25,7 @@ const SHORTEST_START_WITHIN: Duration = Duration::from_millis(100);
 pub(super) const DEFAULT_MAX_TRIES: u32 = 10;
 /// Limits loops that step through a schedule's ticks (due times). If a frequent job has not run for
 /// a long time, there can be billions of ticks to step through.
-const MAX_STEPS: usize = 10_000;
+const MAX_TICKS: usize = 10_000;
 
 type NextAfter = dyn Fn(WallTime) -> Option<WallTime> + Send + Sync;
 
@@ -306,7 +306,7 @@ impl Schedule {
         // seconds or its own earlier results.
         let whole_second = from_1970(Duration::from_secs(since_1970(time).as_secs()));
         let mut tick = whole_second.filter(|_| !self.is_periodic).unwrap_or(time);
-        for _ in 0..MAX_STEPS {
+        for _ in 0..MAX_TICKS {
             tick = self.ask(tick)?;
             if tick > time {
                 return tick.checked_add(self.offset).ok_or(out_of_range);
@@ -350,7 +350,7 @@ impl Schedule {
                 _ => span *= 2,
             }
         };
-        for _ in 0..MAX_STEPS {
+        for _ in 0..MAX_TICKS {
             let Some(later) = self.after(due).ok().filter(|later| *later <= now) else { break };
             due = later;
         }
@@ -374,10 +374,10 @@ impl Schedule {
         Tick { due, window, retry_window, period }
     }
 
-    /// The number of ticks after `start` and before `end`, up to [`MAX_STEPS`].
+    /// The number of ticks after `start` and before `end`, up to [`MAX_TICKS`].
     pub(super) fn count_between(&self, start: WallTime, end: WallTime) -> usize {
         let ticks = std::iter::successors(self.after(start).ok(), |tick| self.after(*tick).ok());
-        ticks.take(MAX_STEPS).take_while(|tick| *tick < end).count()
+        ticks.take(MAX_TICKS).take_while(|tick| *tick < end).count()
     }
 
     /// Checks the user's schedule function for common mistakes, and describes the first one found.
@@ -446,7 +446,7 @@ mod tests {
         let often = Schedule::every(MILLISECOND).expect("valid");
         let tick = often.current(at(0), at(600)).expect("a tick");
         assert_eq!((tick.due, tick.window), (at(600), MILLISECOND));
-        assert_eq!(often.count_between(at(0), at(600)), MAX_STEPS);
+        assert_eq!(often.count_between(at(0), at(600)), MAX_TICKS);
     }
 
     #[test]

@@ -10,20 +10,20 @@ use std::time::Duration;
 /// caller decides when to give up.
 #[derive(Clone, Debug)]
 pub(crate) struct Backoff {
-    step: Duration,
+    base: Duration,
     longest: Duration,
     random: fastrand::Rng,
 }
 
 impl Backoff {
     pub(crate) fn new(initial: Duration, longest: Duration, seed: u64) -> Self {
-        Self { step: initial, longest, random: fastrand::Rng::with_seed(seed) }
+        Self { base: initial, longest, random: fastrand::Rng::with_seed(seed) }
     }
 
     pub(crate) fn next_delay(&mut self) -> Duration {
-        let step = self.step;
-        self.step = step.saturating_mul(2).min(self.longest);
-        step.mul_f64(0.1 + 0.9 * self.random.f64())
+        let base = self.base;
+        self.base = base.saturating_mul(2).min(self.longest);
+        base.mul_f64(0.1 + 0.9 * self.random.f64())
     }
 }
 
@@ -38,9 +38,9 @@ mod tests {
     #[test]
     fn backoff_delay_doubles_up_to_its_maximum() {
         let mut backoff = Backoff::new(ms(50), ms(500), 7);
-        for step in [50, 100, 200, 400, 500, 500, 500] {
+        for base in [50, 100, 200, 400, 500, 500, 500] {
             let delay = backoff.next_delay();
-            assert!(delay >= ms(step) / 10 && delay <= ms(step), "{delay:?} in a step of {step} ms");
+            assert!(delay >= ms(base) / 10 && delay <= ms(base), "{delay:?} for a base of {base} ms");
         }
     }
 

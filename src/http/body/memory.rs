@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 /// A body up to this size is accepted even when the memory limit is reached. The HTTP server
 /// buffers about as much for each connection anyway.
 const SMALL_BODY: usize = 64 * 1024;
-/// A size threshold with two uses. When stalled uploads are cancelled, those below this size go
+/// A size threshold with two uses. When idle uploads are cancelled, those below this size go
 /// last, because they free little memory. And an upload that grows by more than this size counts as
 /// making progress, however large it already is.
 const TINY_BODY: usize = 16 * 1024;
@@ -39,7 +39,7 @@ struct Account {
     progress: Option<(u64, usize)>,
     /// When this upload made its second-to-last progress, in logical time. Used to compare speeds:
     /// if this upload advanced at times 5 and 9, one that last advanced before 5 is slower.
-    previous_step: u64,
+    previous_time: u64,
     cancellation: CancellationToken,
 }
 
@@ -64,7 +64,7 @@ impl Memory {
             Account {
                 bytes: 0,
                 progress: Some((id, 0)),
-                previous_step: id,
+                previous_time: id,
                 cancellation: cancellation.clone(),
             },
         );
@@ -80,16 +80,16 @@ impl Accounts {
     /// Chooses which uploads to cancel to free `missing` bytes for the upload with ID `own`.
     /// Returns `None` if cancelling every candidate would not free enough.
     ///
-    /// Stalled uploads go first: those with no progress since the logical time `since`. Next come
+    /// Idle uploads go first: those with no progress since the logical time `since`. Next come
     /// large uploads that are newer than `own` and no faster than it, newest first. If all uploads
     /// are equally fast, the oldest ones therefore get to finish.
     fn uploads_to_cancel(&self, own: u64, since: u64, mut missing: usize) -> Option<Vec<u64>> {
-        let ranked = self.open.iter().filter_map(|(&id, &Account { bytes, progress, previous_step, .. })| {
-            let (last_step, _) = progress?;
-            let is_stalled = last_step < since;
-            let is_newer_and_not_faster = id > own && previous_step <= since;
-            let rank = if is_stalled && bytes > 0 {
-                (u8::from(bytes < TINY_BODY), last_step)
+        let ranked = self.open.iter().filter_map(|(&id, &Account { bytes, progress, previous_time, .. })| {
+            let (last_time, _) = progress?;
+            let is_idle = last_time < since;
+            let is_newer_and_not_faster = id > own && previous_time <= since;
+            let rank = if is_idle && bytes > 0 {
+                (u8::from(bytes < TINY_BODY), last_time)
             } else if is_newer_and_not_faster && bytes > SMALL_BODY {
                 (2, u64::MAX - id)
             } else {
@@ -125,13 +125,13 @@ impl Reservation {
         let size = own.bytes + bytes;
         // Record progress once the body has grown by more than 12.5% or 16 KiB, whichever is less.
         // If every byte counted, a client could avoid cancellation by trickling single bytes.
-        if let Some((last_step, before)) = own.progress
+        if let Some((last_time, before)) = own.progress
             && size > before + (before / 8).min(TINY_BODY)
         {
             accounts.logical_time += 1;
-            (own.previous_step, own.progress) = (last_step, Some((accounts.logical_time, size)));
+            (own.previous_time, own.progress) = (last_time, Some((accounts.logical_time, size)));
         }
-        let since = if own.progress.is_some() { own.previous_step } else { u64::MAX };
+        let since = if own.progress.is_some() { own.previous_time } else { u64::MAX };
         // While an upload is still small, it is too early to tell whether others are slower. Allow
         // it to exceed the shared memory limit by 12.5% before any of them is cancelled.
         let slack = if is_needed && size <= SMALL_BODY { self.max / 8 } else { 0 };

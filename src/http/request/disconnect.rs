@@ -21,7 +21,7 @@ fn has_client_left(extensions: &Extensions) -> bool {
         || extensions.get().is_some_and(|UnguardedHandler(scope)| scope.is_detached())
 }
 
-/// Awaits `work`, a step before the handler starts, and fails if an outer layer, whose locks are in
+/// Awaits `work` before the handler starts, and fails if an outer layer, whose locks are in
 /// `extensions`, has seen the client disconnect. If `extensions` is `None`, disconnects are ignored.
 ///
 /// This future needs no waker for the disconnect. When the client disconnects, the outer `RunToEnd`

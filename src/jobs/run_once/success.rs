@@ -38,7 +38,7 @@ pub(super) struct Success {
 }
 
 impl Success {
-    /// Keeps the lock of `held` as finished for `skip_for`, however the call ends from now on.
+    /// Gives the lock of `held` a cooldown of `skip_for`, however the call ends from now on.
     pub(super) fn new(locker: Locker, held: HeldLock, key: LockKey, skip_for: Duration) -> Self {
         held.hold_at_least(skip_for);
         if !held.hold().has_cooldown() {

@@ -99,7 +99,7 @@ impl<'a> AcquisitionMetrics<'a> {
             let event = if holder.is_in_this_process() {
                 Event::HeldHere
             } else if holder.is_finished() {
-                Event::Kept
+                Event::InCooldown
             } else if key.has_limit() {
                 Event::LimitReached
             } else {

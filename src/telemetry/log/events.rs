@@ -83,7 +83,7 @@ events! {
         "lock not acquired: lock held by this process, for another request or task";
     HeldElsewhere: INFO, OneInAMinute,
         "lock not acquired: lock held by another process, or left to expire by work that was cut";
-    Kept: INFO, OneInAMinute,
+    InCooldown: INFO, OneInAMinute,
         "lock not acquired: lock kept on purpose after an earlier run finished, so that the same work does \
          not repeat too soon";
     LimitReached: INFO, OneInAMinute,

@@ -50,7 +50,7 @@ struct State {
     declared: Option<u64>,
     received: u64,
     has_trailers: bool,
-    /// Frames that [`keep_arrived`](Self::keep_arrived) has taken from `source`.
+    /// Frames that [`save_arrived`](Self::save_arrived) has taken from `source`.
     arrived: VecDeque<Frame<Bytes>>,
     end: Option<End>,
     request: Request,
@@ -139,7 +139,7 @@ impl State {
     /// A later end proves nothing. After a deadline, a tonic client gets an error and drops its
     /// sender, which ends the stream normally although rows are missing. curl does the same after
     /// a 504.
-    fn keep_arrived(&mut self) {
+    fn save_arrived(&mut self) {
         let limit = if self.is_grpc { MAX_ARRIVED_FOR_GRPC } else { MAX_ARRIVED };
         let mut memory = 0;
         while self.end.is_none()
@@ -231,7 +231,7 @@ impl Drop for RequestObserver {
         // A body with a declared length may continue, because that length proves its end.
         if state.is_grpc || state.declared.is_none() {
             // The source can be application code, and a panic in a destructor can abort the process.
-            let _ = catch_unwind(AssertUnwindSafe(|| state.keep_arrived()));
+            let _ = catch_unwind(AssertUnwindSafe(|| state.save_arrived()));
             state.end.get_or_insert(End::InDoubt(None));
         }
         state.reader_waker.wake_by_ref();

@@ -42,11 +42,11 @@ pub(crate) enum MarkState {
     Finished,
 }
 
-/// Whether a version of the record is still valid after one step of [`Reconciler::reconcile`].
+/// Whether a version of the record is still valid after one check of [`Reconciler::reconcile`].
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Checked {
     UpToDate,
-    /// The step wrote or queued a correction, so the record must be read again.
+    /// The check wrote or queued a correction, so the record must be read again.
     Outdated,
 }
 

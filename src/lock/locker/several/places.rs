@@ -111,7 +111,7 @@ impl Several<'_> {
     ///
     /// Requests for specific places bypass the semaphore's queue, so the call first queues for an
     /// arbitrary place. The call keeps that place if it is one of the requested ones (`named`),
-    /// and releases it otherwise. This step is skipped if the queue is empty, because later
+    /// and releases it otherwise. The call skips this if the queue is empty, because later
     /// requests could take our places in the meantime.
     async fn let_earlier_requests_pass(&self, named: &[usize]) -> Result<(), Refused> {
         let mut wholes = named.iter().map(|index| self.keys[*index].prefixed.whole());

@@ -33,7 +33,7 @@ impl Hold {
     }
 }
 
-/// Lets a graceful shutdown release the locks of a stalled response stream.
+/// Lets a graceful shutdown release the locks of a parked response stream.
 ///
 /// If a client stops reading, the server stops polling the stream, so the stream cannot release its
 /// own locks. This type marks the stream as idle (*parked*) between polls, and a shutdown may
