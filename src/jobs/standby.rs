@@ -42,8 +42,7 @@ impl Standby {
     pub(super) async fn acquire(&self, mut options: AcquireOptions) -> Result<Reference, AcquireError> {
         loop {
             let lock = self.locker.run_acquisition(&self.key, options).await?;
-            let delay =
-                self.found_held_at.get().map_or(Duration::ZERO, |at| lock.hold().delay_of_standby(*at));
+            let delay = self.delay_of(&lock);
             if delay.is_zero() {
                 return Ok(lock);
             }
@@ -64,5 +63,9 @@ impl Standby {
     /// Records when the lock was first found held by another process. Later calls have no effect.
     pub(super) fn found_held(&self) {
         self.found_held_at.get_or_init(|| Clock::system().now());
+    }
+
+    fn delay_of(&self, lock: &Reference) -> Duration {
+        self.found_held_at.get().map_or(Duration::ZERO, |since| lock.hold().delay_of_standby(*since))
     }
 }

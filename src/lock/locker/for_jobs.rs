@@ -23,7 +23,7 @@ impl Locker {
         self.context.engine.clock.wall_time()
     }
 
-    /// Whether an operator or NTP can set [`wall_time`](Self::wall_time), so that a long sleep may miss a tick.
+    /// Whether an operator or NTP can set [`wall_time`](Self::wall_time) during a sleep.
     pub(crate) fn can_wall_time_jump(&self) -> bool {
         self.context.engine.clock.can_be_set()
     }

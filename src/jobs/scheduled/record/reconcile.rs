@@ -116,6 +116,10 @@ impl Reconciler {
         }
     }
 
+    fn now(&self) -> WallTime {
+        self.locker.wall_time()
+    }
+
     /// Returns the cached record, or `None` if a write is pending or a run's outcome is still
     /// unknown. The cached copy may be stale, because other instances also write the record.
     pub(crate) fn settled(&self) -> Option<&Version> {
@@ -147,9 +151,7 @@ impl Reconciler {
 
     /// The tick whose window has closed, but whose run has begun and may still be retried.
     pub(crate) fn late_retry(&self) -> Option<Tick> {
-        self.tries
-            .late_retry(&self.schedule, self.locker.wall_time())
-            .filter(|_| self.success < Some(self.tries.tick))
+        self.tries.late_retry(&self.schedule, self.now()).filter(|_| self.success < Some(self.tries.tick))
     }
 
     /// Warns if the last successful tick is in the future, which means that an instance whose clock
@@ -157,7 +159,7 @@ impl Reconciler {
     pub(crate) fn warn_of_future_success(&mut self) {
         // Warn only if the success is between 1 s and `CLOCK_DIFFERENCE` in the future. Less is
         // normal clock skew. A success further ahead is ignored, so it causes no skipped runs.
-        let future = unix_millis(self.locker.wall_time() + Duration::from_secs(1))..=self.latest();
+        let future = unix_millis(self.now() + Duration::from_secs(1))..=self.latest();
         if let Some(success) = self.success
             && future.contains(&success)
             && self.future_success != self.success
@@ -384,7 +386,7 @@ impl Reconciler {
     /// the gauges.
     pub(crate) fn succeeded(&mut self, due: WallTime) {
         self.success = self.success.max(Some(unix_millis(due)));
-        let next = self.schedule.current(due, self.locker.wall_time()).ok();
+        let next = self.schedule.current(due, self.now()).ok();
         self.pending = Some(PendingWrite::Succeeded {
             tick: unix_millis(due),
             next: next.map(|next| unix_millis(next.due)),
@@ -407,7 +409,7 @@ impl Reconciler {
     }
 
     fn new_version(&self, record: Record) -> Version {
-        let now = self.locker.wall_time();
+        let now = self.now();
         let until_next = self.schedule.after(now).ok().and_then(|next| next.duration_since(now).ok());
         let needed = until_next.unwrap_or_default().saturating_add(self.schedule.start_within);
         let days = u32::try_from(needed.as_secs().div_ceil(DAY.as_secs())).unwrap_or(u32::MAX);
@@ -426,7 +428,7 @@ impl Reconciler {
 
     /// The latest tick that any instance can have reached, given the allowed clock skew.
     fn latest(&self) -> u64 {
-        unix_millis(self.locker.wall_time() + CLOCK_DIFFERENCE)
+        unix_millis(self.now() + CLOCK_DIFFERENCE)
     }
 }
 
