@@ -20,6 +20,8 @@ impl OncePerRecorder {
 
 #[cfg(test)]
 mod tests {
+    use std::mem::DropGuard;
+
     use metrics::{
         Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit, with_local_recorder,
     };
@@ -60,7 +62,7 @@ mod tests {
         let key = LockKey::new("42").expect("valid");
         let state = Report::new("up", ("store", "main"), 1.0);
         state.set(Some(1));
-        let release = metrics.forced_release(&key);
+        let release = DropGuard::new(None, |result| metrics.forced_release(&key, result));
         with_local_recorder(&Broken, || {
             drop(state);
             drop(release);
