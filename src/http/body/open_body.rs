@@ -6,7 +6,6 @@
 //! only for `axum::body::Body` and `RequestBody`, which are detected by downcasting through `Any`.
 
 use std::any::Any;
-use std::future::Future;
 use std::mem::take;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -16,7 +15,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::Version;
 use http::request::Parts;
-use http_body::{Body, Frame, SizeHint};
+use http_body::{Body, SizeHint};
 use http_body_util::BodyExt;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
@@ -30,8 +29,8 @@ use super::expect::awaits_continue;
 use super::read_ahead::{MAX_BODY, ReadAhead};
 use super::request_body::RequestBody;
 use super::taken_body::TakenBody;
-use crate::http::is_grpc;
-use crate::lock::{current_work, until_first_wait};
+use crate::http::{NextFrame, is_grpc};
+use crate::lock::{Locker, current_work};
 
 /// How long a request waits for its lock before the layer starts buffering its body. The delay
 /// spares uncontended requests, which need only one round trip, the cost of copying the body.
@@ -135,7 +134,7 @@ impl<'a> OpenBody<'a> {
         budget: &Arc<Semaphore>,
     ) -> F::Output {
         if self.is_small()
-            && let Some(result) = until_first_wait(&mut acquiring).await
+            && let Some(result) = Locker::until_first_wait(&mut acquiring).await
         {
             return result;
         }
@@ -201,10 +200,7 @@ impl Body for DiscardOnDrop {
     type Data = Bytes;
     type Error = BoxError;
 
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<NextFrame> {
         let polled = Pin::new(&mut self.body).poll_frame(cx);
         self.is_arriving = !matches!(polled, Poll::Ready(None | Some(Err(_))));
         polled

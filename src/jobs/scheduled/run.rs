@@ -5,14 +5,12 @@
 //! If the job's tokio runtime stalls during those steps, the background task releases the locks, so
 //! that other instances can take over.
 
-use std::future::Future;
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::ops::Range;
 use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use tokio_util::sync::CancellationToken;
 
 use super::admission::Admitted;
 use super::followed::{Followed, Status};
@@ -20,13 +18,13 @@ use super::job::Job;
 use super::record::format::TryState;
 use super::record::reconcile::LATE_END;
 use super::{CLOCK_DIFFERENCE, Run};
-use crate::clock::{Clock, WallTime, unix_millis};
+use crate::clock::{WallTime, unix_millis};
 use crate::error::{AcquireError, LostReason};
 use crate::jobs::failure::describe_panic;
 use crate::jobs::schedule::Tick;
 use crate::jobs::shared::{Priority, Ticket};
-use crate::lock::{HeldLock, ProvisionalLocks, Reference, Work, WorkKind};
-use crate::telemetry::{Details, Event, RunOutcome};
+use crate::lock::{HeldLock, Locker, ProvisionalLocks, Reference, Work, WorkKind};
+use crate::telemetry::{CountedRun, Details, Event, RunOutcome};
 
 /// The positions of a run's two locks in `ProvisionalLocks`. `KEY` locks the job as a whole, and
 /// `MARK` locks one tick (due time) of the job.
@@ -43,13 +41,12 @@ const MIN_PERIOD_FOR_INFO_LOG: Duration = Duration::from_mins(1);
 /// The time range in which a tick's work may start. The shutdown signal closes the window early.
 pub(super) struct StartWindow {
     times: Range<WallTime>,
-    clock: Clock,
-    signalled: CancellationToken,
+    locker: Locker,
 }
 
 impl StartWindow {
     pub(super) fn is_open(&self) -> bool {
-        self.times.contains(&self.clock.wall_time()) && !self.signalled.is_cancelled()
+        self.times.contains(&self.locker.wall_time()) && !self.locker.stop_requested().is_cancelled()
     }
 }
 
@@ -131,8 +128,7 @@ impl Job {
     pub(super) fn start_window(&self, tick: &Tick) -> StartWindow {
         StartWindow {
             times: tick.due..tick.due + self.record.window_of(tick).max(MIN_START_WINDOW),
-            clock: self.locker.clock().clone(),
-            signalled: self.signalled.clone(),
+            locker: self.locker.clone(),
         }
     }
 
@@ -218,7 +214,7 @@ impl Job {
                 .await
                 .unwrap_or_else(|panic| WorkEnd::Panic(describe_panic(&*panic)))
         };
-        let mut counted = self.metrics.run_started();
+        let mut counted = CountedRun::new(self.locker.metrics());
         let result = Work::new(scope, Box::pin(work)).await;
         let (outcome, reason) = match result {
             Ok(WorkEnd::Success) => (RunOutcome::Succeeded, None),
