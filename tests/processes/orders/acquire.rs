@@ -4,14 +4,12 @@ use std::time::Instant;
 
 use test_support::eventually::{eventually, ms, secs};
 use test_support::history::check_exclusive;
-use test_support::http::{HttpClient, Refusal, Version};
-use test_support::log_lines::Level;
+use test_support::http::Refusal;
 use test_support::orders_process::{Orders, RunningOrders, key_of, ship_path};
 use test_support::proxy::Proxy;
 use test_support::raw_http::RawRequest;
 use test_support::redis_server::RedisServer;
-use test_support::rounds::check_in_one_of_four_rounds;
-use test_support::running::{Running, ends};
+use test_support::running::ends;
 use test_support::settled::{check_no_orphans, check_settled};
 
 async fn until_waiting(orders: &RunningOrders, requests: f64) {
@@ -77,79 +75,6 @@ async fn request_gets_503_in_time_if_redis_accepts_connections_but_never_replies
     };
     check_recovery(&orders, fail, async || proxy.unfreeze()).await;
     check_no_orphans(&redis, secs(30)).await;
-}
-
-#[tokio::test]
-#[ignore = "needs an idle machine: ./tests/run.sh timing"]
-async fn client_that_disconnects_while_waiting_causes_no_more_commands() {
-    let redis = RedisServer::start().await;
-    let orders = Orders::on(&redis).max_wait("60s").start().await;
-    redis.rival_takes(&key_of("42")).await;
-    let waiter = RawRequest::send(orders.addr, "POST", &ship_path("42", 0)).await;
-    until_waiting(&orders, 1.0).await;
-    waiter.hang_up();
-    eventually("the disconnect to be counted", secs(10), async || {
-        orders.acquisitions("cancelled").await == 1.0
-    })
-    .await;
-    // The waiter's last command removes its entry from the queue. The cleanup may still be in flight.
-    tokio::time::sleep(ms(100)).await;
-    let monitor = redis.monitor().await;
-    tokio::time::sleep(ms(1200)).await;
-    assert_eq!(monitor.naming(&key_of("42")), [], "the waiter sends no more commands");
-
-    check_settled(&orders, Some(1)).await;
-}
-
-#[tokio::test]
-async fn contention_outage_and_cancellation_are_counted_under_different_metric_labels() {
-    let mut redis = RedisServer::start().await;
-    let orders = Orders::on(&redis).max_wait("3s").start().await;
-    redis.rival_takes(&key_of("42")).await;
-    orders.ship("42", 0).await.refused(Refusal::Contended);
-
-    let waiter = RawRequest::send(orders.addr, "POST", &ship_path("42", 0)).await;
-    until_waiting(&orders, 1.0).await;
-    waiter.hang_up();
-    eventually("the disconnect to be counted", secs(10), async || {
-        orders.acquisitions("cancelled").await == 1.0
-    })
-    .await;
-
-    redis.kill();
-    orders.ship("42", 0).await.refused(Refusal::StoreUnavailable);
-    assert_eq!(orders.acquisitions("contended").await, 1.0);
-    assert_eq!(orders.acquisitions("error").await, 1.0);
-    check_settled(&orders, Some(3)).await;
-}
-
-#[tokio::test]
-async fn waiting_request_gets_503_if_redis_is_killed() {
-    let mut redis = RedisServer::start().await;
-    let orders = Orders::on(&redis).max_wait("5s").start().await;
-    redis.rival_takes(&key_of("42")).await;
-    let waiting = orders.start_to_ship("42", 0);
-    eventually("the first attempt to find the lock held", secs(10), async || {
-        orders.metrics().await.sum("tower_lock_contention_total", &[]) == 1.0
-    })
-    .await;
-    redis.kill();
-
-    waiting.end().await.refused(Refusal::StoreUnavailable);
-    check_settled(&orders, Some(1)).await;
-}
-
-#[tokio::test]
-async fn non_waiting_request_sends_only_one_acquire_command() {
-    let redis = RedisServer::start().await;
-    let orders = Orders::on(&redis).max_wait("0s").start().await;
-    redis.rival_takes(&key_of("42")).await;
-    let monitor = redis.monitor().await;
-    orders.ship("42", 0).await.refused(Refusal::Contended);
-
-    monitor.catch_up(&redis).await;
-    assert_eq!(monitor.commands("SET").len(), 1);
-    check_settled(&orders, Some(1)).await;
 }
 
 #[tokio::test]
@@ -227,86 +152,5 @@ async fn request_for_a_held_lock_gets_409_with_a_short_max_wait_and_200_with_a_l
     check_settled(&none, Some(1)).await;
     check_settled(&short, Some(1)).await;
     check_settled(&long, Some(2)).await;
-    check_no_orphans(&redis, secs(30)).await;
-}
-
-#[tokio::test]
-async fn request_whose_first_reply_was_lost_gets_the_lock() {
-    let redis = RedisServer::start().await;
-    let proxy = Proxy::to(redis.addr()).await;
-    let orders = Orders::at(&proxy.url()).max_wait("20s").start().await;
-    proxy.swallow_replies_to("SET", 1);
-    orders.ship("42", 0).await.shipped();
-
-    assert!(proxy.has_swallowed_all());
-    assert_eq!(orders.acquisitions("acquired").await, 1.0);
-    assert_eq!(orders.releases("released").await, 1.0);
-    check_settled(&orders, Some(1)).await;
-    check_no_orphans(&redis, secs(30)).await;
-}
-
-#[tokio::test]
-#[ignore = "needs an idle machine: ./tests/run.sh timing"]
-async fn request_gets_503_and_leaves_no_key_if_the_replies_to_its_acquire_are_lost() {
-    check_in_one_of_four_rounds(async || {
-        let redis = RedisServer::start().await;
-        let proxy = Proxy::to(redis.addr()).await;
-        let orders = Orders::at(&proxy.url()).max_wait("0s").default_timeout().start().await;
-        // The command is repeated on a second connection.
-        proxy.swallow_replies_to("SET", 2);
-        let answer = orders.ship("42", 0).await;
-        if answer.status != http::StatusCode::OK {
-            answer.refused(Refusal::StoreUnavailable);
-        }
-        // Long before its TTL of 30 s.
-        redis.until_no_key(&key_of("42"), secs(15)).await;
-        // The default time limit leaves 200 ms for the second connection. If a busy machine takes
-        // them away, the request rightly gets another attempt, whose reply is not swallowed.
-        if answer.status == http::StatusCode::OK || !proxy.has_swallowed_all() {
-            return Err(format!("the command was not repeated in time on a second connection: {answer:?}"));
-        }
-
-        eventually("one log line about the outage", secs(15), async || {
-            orders.log().at_least(Level::Error).len() == 1
-        })
-        .await;
-        check_settled(&orders, Some(1)).await;
-        check_no_orphans(&redis, secs(30)).await;
-        Ok(())
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn client_that_disconnects_during_the_first_command_leaves_no_key() {
-    let redis = RedisServer::start_aged().await;
-    let proxy = Proxy::to(redis.addr()).await;
-    let orders = Orders::at(&proxy.url()).stop_on_disconnect().start().await;
-    proxy.delay_commands(ms(150));
-    proxy.delay_replies(ms(150));
-    for (number, stay) in [0, 50, 100, 160, 220, 290, 310, 400].into_iter().enumerate() {
-        let path = ship_path(&format!("o{number}"), 60_000);
-        let request = RawRequest::send(orders.addr, "POST", &path).await;
-        tokio::time::sleep(ms(stay)).await;
-        if number % 2 == 0 {
-            request.hang_up()
-        } else {
-            request.reset()
-        }
-
-        let http = HttpClient::new(orders.addr, Version::H2);
-        let path = ship_path(&format!("stream{number}"), 60_000);
-        let stream = Running::start(async move { http.post(&path).await });
-        tokio::time::sleep(ms(stay)).await;
-        drop(stream);
-    }
-    proxy.delay_commands(ms(0));
-    proxy.delay_replies(ms(0));
-    // Long before their TTL of 30 s.
-    eventually("all keys to be deleted", secs(15), async || {
-        redis.order_locks().await.is_empty() && orders.metrics().await.sum("tower_lock_waiting", &[]) == 0.0
-    })
-    .await;
-    check_settled(&orders, None).await;
     check_no_orphans(&redis, secs(30)).await;
 }

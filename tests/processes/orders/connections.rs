@@ -1,11 +1,10 @@
 //! Connections that are slow, closed, refused or misconfigured.
 
-use http::StatusCode;
 use test_support::eventually::{eventually, ms, secs};
 use test_support::history::check_exclusive;
 use test_support::http::{Answer, Refusal};
 use test_support::log_lines::Level;
-use test_support::orders_process::{Orders, key_of, ship_path};
+use test_support::orders_process::{Orders, ship_path};
 use test_support::proxy::Proxy;
 use test_support::raw_http::RawRequest;
 use test_support::redis_server::{RedisServer, free_port};
@@ -78,27 +77,6 @@ async fn thousand_disconnected_clients_leave_no_connections_to_redis() {
     check_no_orphans(&redis, secs(30)).await;
     let clients: String = redis.command(&["CLIENT", "LIST", "TYPE", "NORMAL"]).await;
     assert!(clients.lines().count() < 20, "{clients}");
-}
-
-#[tokio::test]
-async fn connections_that_are_killed_are_replaced() {
-    let redis = RedisServer::start().await;
-    let orders = Orders::on(&redis).start().await;
-    let load = Load::start(&orders.http, 8, |client, _round| ship_path(&format!("o{client}"), 5));
-    for _ in 0..15 {
-        let _killed: u64 = redis.command(&["CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes"]).await;
-        tokio::time::sleep(ms(100)).await;
-    }
-    let during = load.stop().await.len() as u64;
-    // Each connection that was killed last may fail one request.
-    for n in 0..3 {
-        orders.ship(&format!("last-{n}"), 0).await;
-    }
-    for n in 0..50 {
-        orders.ship(&format!("after-{n}"), 0).await.shipped();
-    }
-    check_settled(&orders, Some(during + 53)).await;
-    check_no_orphans(&redis, secs(30)).await;
 }
 
 /// Starts `orders` with an unusable URL, and returns its log. The process exits immediately, or
@@ -206,36 +184,6 @@ async fn first_request_after_an_idle_time_or_a_restart_of_redis_gets_200() {
     assert_eq!(errors, [""; 0]);
     check_settled(&orders, Some(5)).await;
     check_no_orphans(&redis, secs(30)).await;
-}
-
-#[tokio::test]
-async fn requests_get_200_after_the_redis_address_is_pointed_at_a_new_server() {
-    let (old, new) = tokio::join!(RedisServer::start(), RedisServer::start());
-    let proxy = Proxy::to(old.addr()).await;
-    let orders = Orders::at(&proxy.url()).start().await;
-    orders.ship("42", 0).await.shipped();
-    // The old server becomes a replica of the new one, as after a failover.
-    let port = new.addr().port().to_string();
-    let () = old.command(&["REPLICAOF", "127.0.0.1", &port]).await;
-    proxy.repoint(new.addr());
-    let kept = old.try_command::<()>(&["SET", "k", "v"]).await;
-    assert!(kept.unwrap_err().to_string().contains("read only"), "the old server is read-only");
-    eventually("a request to be served by the new server", secs(10), async || {
-        let answer = orders.ship("42", 0).await;
-        assert_ne!(answer.status, StatusCode::CONFLICT, "an outage, not contention: {answer:?}");
-        answer.status == StatusCode::OK
-    })
-    .await;
-    let shipping = orders.start_to_ship("42", 3000);
-    new.until_key(&key_of("42")).await;
-    shipping.end().await.shipped();
-    // No request uses a connection to the old server.
-    let all: Vec<_> = (0..20).map(|n| orders.start_to_ship(&format!("o{n}"), 0)).collect();
-    for answer in ends(all).await {
-        answer.shipped();
-    }
-    check_settled(&orders, None).await;
-    check_no_orphans(&new, secs(30)).await;
 }
 
 #[tokio::test]

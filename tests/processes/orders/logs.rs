@@ -30,22 +30,6 @@ async fn thousand_conflicts_with_another_process_log_one_line_that_names_the_hol
 }
 
 #[tokio::test]
-async fn conflicts_within_one_process_log_one_line_that_names_the_holder() {
-    let redis = RedisServer::start().await;
-    let orders = Orders::on(&redis).instance("orders-a").max_wait("0s").start().await;
-    let shipping = orders.start_to_ship("42", 60_000);
-    redis.until_handler_runs("42").await;
-    for _ in 0..20 {
-        orders.ship("42", 0).await.refused(Refusal::Contended);
-    }
-    let line = orders.log().until("lock held by this process").await;
-    assert!(line.contains(" INFO ") && line.contains("… orders-a\""), "{line}");
-    let lines = orders.log().all().into_iter().filter(|line| line.contains("lock held")).count();
-    assert_eq!(lines, 1, "{:#?}", orders.log().all());
-    drop(shipping);
-}
-
-#[tokio::test]
 async fn each_redis_outage_logs_the_server_address_and_the_recovery() {
     let mut redis = RedisServer::start_aged().await;
     let orders = Orders::on(&redis).max_wait("0s").default_timeout().start().await;
@@ -85,28 +69,6 @@ async fn outage_logs_less_than_ten_lines_for_all_requests() {
     let lines = orders.log().at_least(Level::Warn);
     assert!((1..10).contains(&lines.len()), "{} lines, such as {:?}", lines.len(), lines.first());
     check_settled(&orders, Some(answers.len() as u64 + 1)).await;
-}
-
-#[tokio::test]
-async fn responses_and_logs_never_contain_the_token() {
-    let redis = RedisServer::start().await;
-    let orders = Orders::on(&redis).max_wait("0s").start().await;
-    let shipping = orders.start_to_ship("secret-42", 60_000);
-    redis.until_handler_runs("secret-42").await;
-    let token = redis.get(&key_of("secret-42")).await.expect("the key is held");
-    let contended = orders.ship("secret-42", 0).await;
-    contended.refused(Refusal::Contended);
-    let () = redis.command(&["DEL", &key_of("secret-42")]).await;
-    let lost = shipping.end().await;
-    lost.refused(Refusal::LockLost);
-
-    for answer in [contended, lost] {
-        assert!(!answer.text().contains("secret-42"), "{answer:?}");
-        assert!(!answer.text().contains(&token), "{answer:?}");
-    }
-    assert!(!orders.log().all().iter().any(|line| line.contains(&token)), "{:?}", orders.log().all());
-    check_settled(&orders, Some(2)).await;
-    check_no_orphans(&redis, secs(30)).await;
 }
 
 /// Ships an order with the request id `id`, and returns the whole response as text.

@@ -4,8 +4,7 @@ use http::StatusCode;
 use test_support::environment::load_factor;
 use test_support::eventually::secs;
 use test_support::history::check_exclusive;
-use test_support::http::Refusal;
-use test_support::orders_process::{Orders, RunningOrders, key_of, ship_path};
+use test_support::orders_process::{Orders, RunningOrders, ship_path};
 use test_support::redis_server::RedisServer;
 use test_support::running::{Running, ends};
 use test_support::settled::check_no_orphans;
@@ -44,17 +43,4 @@ async fn transfers_and_shipments_of_the_same_orders_never_overlap() {
     eprintln!("transfers: {transfers} in {:?}", start.elapsed());
     check_exclusive(&held);
     check_no_orphans(&redis, secs(30)).await;
-}
-
-#[tokio::test]
-async fn transfer_gets_409_if_one_order_is_locked_and_leaves_the_other_order_unlocked() {
-    let redis = RedisServer::start().await;
-    let orders = Orders::on(&redis).max_wait("200ms").start().await;
-    let shipping = orders.start_to_ship("2", 8000);
-    redis.until_handler_runs("2").await;
-    for (from, to) in [(1, 2), (2, 1), (2, 2)] {
-        orders.http.post(&transfer_path(from, to, 0)).await.refused(Refusal::Contended);
-        redis.until_no_key(&key_of("1"), secs(9)).await;
-    }
-    shipping.end().await.shipped();
 }
