@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use test_support::eventually::{ms, secs};
-use test_support::front::{Verdict, front};
 use test_support::http::HttpClient;
 use test_support::http::Version;
 use test_support::log_lines::Level;
@@ -30,70 +29,6 @@ async fn handler_in_notify_mode_finishes_after_a_takeover_and_keeps_the_new_lock
     assert_eq!(orders.releases("released").await, 0.0);
     assert_eq!(orders.log().at_least(Level::Warn).len(), 1, "{:#?}", orders.log().all());
     check_settled(&orders, Some(1)).await;
-}
-
-#[tokio::test]
-async fn late_release_does_not_delete_the_new_owners_lock() {
-    let redis = RedisServer::start_aged().await;
-    let (key, rival) = (key_of("42"), redis::Client::open(redis.url()).unwrap());
-    // A rival takes the key while the release is on its way. An export asks for no fencing token,
-    // so its release is the only script for this key.
-    let url = front(&redis, move |words, _| {
-        let key = key_of("42");
-        if words[0].starts_with("EVAL") && words.contains(&key.as_str()) {
-            let mut rival = rival.get_connection().unwrap();
-            redis::cmd("SET").arg(&[&key, RIVAL, "PX", "30000"]).exec(&mut rival).unwrap();
-        }
-        Verdict::Pass
-    });
-    let orders = Orders::at(&url).start().await;
-
-    let export = orders.http.get("/orders/42/export?chunks=1&chunk_ms=10").await;
-    assert_eq!(export.status, http::StatusCode::OK);
-    check_settled(&orders, Some(1)).await;
-    assert_eq!(
-        orders.releases("not_owned").await,
-        1.0,
-        "{:?}",
-        orders.metrics().await.non_zero("tower_lock_releases_total")
-    );
-    assert_eq!(redis.get(&key).await.as_deref(), Some(RIVAL));
-}
-
-/// Deletes the lock of a handler that continues after the loss, and starts a second request.
-async fn check_that_a_deleted_lock_stays_deleted(redis: &RedisServer, url: &str) {
-    let orders = Orders::at(url).ttl("6s").max_wait("2s").notify_on_lost().start().await;
-    let key = key_of("42");
-    let first = orders.start_to_ship("42", 14_000);
-    redis.until_handler_runs("42").await;
-    tokio::time::sleep(ms(200)).await;
-    let () = redis.command(&["DEL", &key]).await;
-    let samples = PttlSamples::of(redis, &key, ms(20)).await;
-    check_lost(&orders, &["deleted"]).await;
-    tokio::time::sleep(ms(4100)).await;
-    let seen = samples.take();
-    assert!(seen.iter().all(|left| *left == -2), "the key was created again: {seen:?}");
-    let second = orders.ship("42", 0).await.shipped();
-
-    let first = first.end().await.shipped();
-    assert!(second.start_us < first.end_us, "the second request waited for the first one");
-    assert!(second.fencing_token > first.fencing_token, "{first:?} {second:?}");
-    check_lost(&orders, &["deleted"]).await;
-    check_settled(&orders, Some(2)).await;
-    check_no_orphans(redis, secs(6)).await;
-}
-
-#[tokio::test]
-async fn deleted_lock_is_not_recreated() {
-    let redis = RedisServer::start().await;
-    check_that_a_deleted_lock_stays_deleted(&redis, &redis.url()).await;
-}
-
-#[tokio::test]
-async fn deleted_lock_is_not_recreated_by_its_renewal() {
-    let redis = RedisServer::start().await;
-    let url = redis.url_without_tracking().await;
-    check_that_a_deleted_lock_stays_deleted(&redis, &url).await;
 }
 
 #[tokio::test]

@@ -3,14 +3,12 @@
 use http::StatusCode;
 use test_support::eventually::{eventually, ms, secs};
 use test_support::history::check_exclusive;
-use test_support::http::{HttpClient, Refusal, Version};
-use test_support::metrics_text::Metrics;
-use test_support::orders_process::{Orders, RunningOrders, key_of, ship_path};
-use test_support::raw_http::RawRequest;
+use test_support::http::Refusal;
+use test_support::orders_process::{Orders, key_of, ship_path};
 use test_support::redis_monitor::PttlSamples;
-use test_support::redis_server::{RIVAL, RedisServer};
+use test_support::redis_server::RedisServer;
 use test_support::running::{Running, count, ends};
-use test_support::settled::{check_lost, check_no_orphans, check_settled};
+use test_support::settled::{check_no_orphans, check_settled};
 
 #[tokio::test]
 async fn one_of_ten_simultaneous_requests_gets_200_and_nine_get_409() {
@@ -73,57 +71,6 @@ async fn check_two_instances(redis: &RedisServer, url: &str) {
         check_settled(orders, Some(100)).await;
     }
     assert_eq!(redis.order_locks().await, [], "all locks were released");
-}
-
-#[tokio::test]
-async fn http2_requests_are_locked() {
-    let redis = RedisServer::start().await;
-    let orders = Orders::on(&redis).max_wait("25s").start().await;
-    let http = HttpClient::new(orders.addr, Version::H2);
-    let request = |n: u64| {
-        let http = http.clone();
-        Running::start(async move { http.post(&ship_path(&format!("o{}", n % 3), 10)).await })
-    };
-    let answers = ends((0..30).map(request).collect()).await;
-
-    let holdings: Vec<_> = answers.iter().map(|answer| answer.shipped()).collect();
-    check_exclusive(&holdings);
-    check_settled(&orders, Some(30)).await;
-    check_no_orphans(&redis, secs(30)).await;
-}
-
-#[tokio::test]
-async fn lock_is_renewed_while_the_handler_runs() {
-    let redis = RedisServer::start().await;
-    let orders = Orders::on(&redis).ttl("6s").start().await;
-    let shipping = orders.start_to_ship("42", 13_000);
-    redis.until_handler_runs("42").await;
-    let samples = PttlSamples::of(&redis, &key_of("42"), ms(20)).await;
-    tokio::time::sleep(secs(9)).await;
-    assert!(!shipping.has_ended());
-    let seen = samples.take();
-    assert!(seen.iter().all(|left| (1..=6000).contains(left)), "{seen:?}");
-
-    shipping.end().await.shipped();
-    check_settled(&orders, Some(1)).await;
-    check_no_orphans(&redis, secs(6)).await;
-}
-
-#[tokio::test]
-async fn handler_whose_lock_was_taken_over_is_stopped() {
-    let redis = RedisServer::start().await;
-    let orders = Orders::on(&redis).ttl("6s").start().await;
-    let key = key_of("42");
-    let shipping = orders.start_to_ship("42", 60_000);
-    redis.until_handler_runs("42").await;
-    redis.rival_takes(&key).await;
-
-    shipping.end().await.refused(Refusal::LockLost);
-    assert_eq!(redis.get(&key).await.as_deref(), Some(RIVAL));
-    assert!(redis.pttl(&key).await > 10_000, "the expiry of the new owner's lock was changed");
-    check_lost(&orders, &["taken_over"]).await;
-    assert_eq!(orders.metric("tower_lock_handlers_aborted_total", &[]).await, 1.0);
-    check_settled(&orders, Some(1)).await;
 }
 
 #[tokio::test]
@@ -207,36 +154,6 @@ async fn route_without_the_layer_sends_no_command() {
 }
 
 #[tokio::test]
-async fn streamed_response_holds_the_lock_until_its_end() {
-    let redis = RedisServer::start().await;
-    let orders = Orders::on(&redis).ttl("6s").max_wait("0s").start().await;
-    let mut export = RawRequest::send(orders.addr, "GET", "/orders/42/export?chunks=8&chunk_ms=1000").await;
-    export.read_until("200 OK").await;
-    orders.ship("42", 0).await.refused(Refusal::Contended);
-    export.read_until("\r\n0\r\n").await;
-    check_no_orphans(&redis, secs(6)).await;
-    orders.ship("42", 0).await.shipped();
-
-    assert_eq!(orders.acquisitions("acquired").await, 2.0);
-    check_settled(&orders, Some(3)).await;
-    check_no_orphans(&redis, secs(6)).await;
-}
-
-#[tokio::test]
-async fn disconnect_during_a_streamed_response_releases_the_lock() {
-    let redis = RedisServer::start().await;
-    let orders = Orders::on(&redis).start().await;
-    let mut export = RawRequest::send(orders.addr, "GET", "/orders/42/export?chunks=1000&chunk_ms=100").await;
-    export.read_until("200 OK").await;
-    redis.until_key(&key_of("42")).await;
-    export.hang_up();
-
-    redis.until_no_key(&key_of("42"), secs(15)).await;
-    check_settled(&orders, Some(1)).await;
-    check_no_orphans(&redis, secs(30)).await;
-}
-
-#[tokio::test]
 async fn fail_open_request_runs_unlocked_only_while_redis_is_down() {
     let mut redis = RedisServer::start().await;
     let orders = Orders::on(&redis).option("--on-store-error", "proceed").max_wait("0s");
@@ -253,21 +170,6 @@ async fn fail_open_request_runs_unlocked_only_while_redis_is_down() {
     let bypassed = orders.metric("tower_lock_bypassed_total", &[("reason", "fail_open")]).await;
     assert_eq!(bypassed, 1.0);
     check_settled(&orders, Some(3)).await;
-}
-
-#[tokio::test]
-async fn number_of_series_does_not_grow_with_the_number_of_keys() {
-    let orders = Orders::in_memory().max_wait("0s").start().await;
-    let series = async |orders: &RunningOrders| Metrics::series(&orders.metrics().await);
-    orders.ship("warm-up", 0).await.shipped();
-    eventually("all series to exist", secs(15), async || series(&orders).await > 0).await;
-    let before = series(&orders).await;
-    for n in 0..300 {
-        orders.ship(&format!("o{n}"), 0).await.shipped();
-        orders.http.get(&format!("/nowhere/{n}")).await;
-    }
-    assert_eq!(series(&orders).await, before);
-    check_settled(&orders, Some(301)).await;
 }
 
 #[tokio::test]

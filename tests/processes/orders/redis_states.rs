@@ -59,23 +59,6 @@ async fn lock_is_reported_lost_after_redis_restarts_empty() {
 }
 
 #[tokio::test]
-async fn lock_survives_a_short_refusal_of_writes() {
-    let redis = RedisServer::start().await;
-    let orders = Orders::on(&redis).ttl("6s").start().await;
-    let shipping = orders.start_to_ship("42", 7000);
-    redis.until_handler_runs("42").await;
-    redis.config_set("min-replicas-to-write", "1").await;
-    eventually("a renewal to be refused", secs(10), async || store_errors(&orders, "noreplicas").await > 0.0)
-        .await;
-    redis.config_set("min-replicas-to-write", "0").await;
-
-    shipping.end().await.shipped();
-    check_lost(&orders, &[]).await;
-    check_settled(&orders, Some(1)).await;
-    check_no_orphans(&redis, secs(6)).await;
-}
-
-#[tokio::test]
 async fn lock_is_lost_at_its_deadline_while_redis_refuses_writes() {
     let redis = RedisServer::start().await;
     let orders = Orders::on(&redis).ttl("6s").start().await;

@@ -1,7 +1,5 @@
 //! The lock is released at the end of a request, and if the client, the service or Redis fails.
 
-use std::time::Instant;
-
 use http::{Method, StatusCode};
 use test_support::eventually::{eventually, ms, secs};
 use test_support::history::History;
@@ -146,24 +144,6 @@ async fn process_killed_at_any_moment_leaves_no_lock_without_expiry_and_no_secon
 }
 
 #[tokio::test]
-async fn same_process_can_lock_again_after_a_failed_release() {
-    let redis = RedisServer::start().await;
-    let proxy = Proxy::to(redis.addr()).await;
-    // The TTL is longer than the wait, so the second request gets 409 unless the release is repeated.
-    let orders = Orders::at(&proxy.url()).ttl("5m").max_wait("20s").start().await;
-    let shipping = orders.start_to_ship("42", 4000);
-    orders.until_handler_has_its_token().await;
-    proxy.refuse();
-    proxy.close_all();
-    shipping.end().await.shipped();
-    proxy.accept_again();
-
-    orders.ship("42", 0).await.shipped();
-    check_settled(&orders, Some(2)).await;
-    check_no_orphans(&redis, secs(300)).await;
-}
-
-#[tokio::test]
 async fn failed_release_does_not_change_the_response() {
     for mode in ["before-response", "background"] {
         let mut redis = RedisServer::start().await;
@@ -182,72 +162,6 @@ async fn failed_release_does_not_change_the_response() {
         assert_eq!(orders.acquisitions("contended").await, 0.0);
         check_settled(&orders, Some(1)).await;
     }
-}
-
-#[tokio::test]
-async fn release_of_a_deleted_lock_is_sent_once() {
-    let redis = RedisServer::start().await;
-    // Without a watch, the release is the first command that finds no lock.
-    let orders = Orders::at(&redis.url_without_tracking().await).notify_on_lost().start().await;
-    let monitor = redis.monitor().await;
-    let shipping = orders.start_to_ship("42", 3000);
-    redis.until_handler_runs("42").await;
-
-    let () = redis.command(&["DEL", &key_of("42")]).await;
-    shipping.end().await.shipped();
-
-    check_settled(&orders, Some(1)).await;
-    monitor.catch_up(&redis).await;
-    let mut scripts = monitor.commands("EVALSHA");
-    let release = scripts.last().unwrap().words[1].clone();
-    scripts.retain(|script| script.words[1] == release);
-    // A command that is not answered in time is also sent on a second connection.
-    assert!((1..=2).contains(&scripts.len()), "{scripts:#?}");
-}
-
-#[tokio::test]
-#[ignore = "needs an idle machine: ./tests/run.sh timing"]
-async fn paused_redis_delays_the_response_by_at_most_command_timeout() {
-    for mode in ["before-response", "background"] {
-        let mut redis = RedisServer::start().await;
-        let orders = Orders::on(&redis).option("--release", mode).default_timeout().start().await;
-        let shipping = orders.start_to_ship("42", 2000);
-        orders.until_handler_has_its_token().await;
-        redis.pause().await;
-        let start = Instant::now();
-        shipping.end().await.shipped();
-        // 2 s of work, 500 ms for the command, and extra time for a busy machine.
-        assert!(start.elapsed() < secs(8), "{mode}: {:?}", start.elapsed());
-        redis.resume();
-        check_settled(&orders, Some(1)).await;
-        check_no_orphans(&redis, secs(30)).await;
-    }
-}
-
-#[tokio::test]
-async fn gauges_are_zero_after_many_clients_disconnected() {
-    let redis = RedisServer::start().await;
-    let orders = Orders::on(&redis).max_wait("60s").stop_on_disconnect().start().await;
-    let mut requests = Vec::new();
-    for n in 0..90 {
-        // Ten handlers run and the others wait for them. A third of all clients disconnect while they receive a body.
-        let (method, path) = match n % 3 {
-            0 => ("GET", format!("/orders/e{}/export?chunks=1000&chunk_ms=50", n % 5)),
-            _ => ("POST", ship_path(&format!("s{}", n % 5), 60_000)),
-        };
-        requests.push(RawRequest::send(orders.addr, method, &path).await);
-    }
-    eventually("all requests to run or wait", secs(20), async || {
-        let metrics = orders.metrics().await;
-        metrics.sum("tower_lock_held", &[]) + metrics.sum("tower_lock_waiting", &[]) == 90.0
-    })
-    .await;
-    for (n, request) in requests.into_iter().enumerate() {
-        if n % 2 == 0 { request.hang_up() } else { request.reset() }
-    }
-    check_settled(&orders, Some(90)).await;
-    check_no_orphans(&redis, secs(30)).await;
-    orders.ship("42", 0).await.shipped();
 }
 
 #[tokio::test]

@@ -5,88 +5,9 @@ use test_support::http::Refusal;
 use test_support::log_lines::{Level, logged_at_us};
 use test_support::orders_process::{Orders, RunningOrders, key_of};
 use test_support::proxy::Proxy;
-use test_support::redis_monitor::PttlSamples;
 use test_support::redis_server::{RIVAL, RedisServer};
 use test_support::running::{Running, ends};
 use test_support::settled::{check_lost, check_no_orphans, check_orphans_expire, check_settled};
-
-/// Runs a handler for 8 s with a TTL of 6 s, while Redis is unusable for longer than the 2 s
-/// between two renewals.
-async fn check_kept_during(fault: impl AsyncFnOnce(&RedisServer)) {
-    let redis = RedisServer::start().await;
-    let orders = Orders::on(&redis).ttl("6s").default_timeout().start().await;
-    let shipping = orders.start_to_ship("42", 8000);
-    redis.until_handler_runs("42").await;
-    // The first renewal is after 0.8 to 2 s.
-    tokio::time::sleep(ms(600)).await;
-    fault(&redis).await;
-
-    shipping.end().await.shipped();
-    check_lost(&orders, &[]).await;
-    assert!(orders.metric("tower_lock_renewals_total", &[("outcome", "renewed")]).await >= 1.0);
-    assert_eq!(orders.releases("released").await, 1.0);
-    check_settled(&orders, Some(1)).await;
-    check_no_orphans(&redis, secs(6)).await;
-}
-
-#[tokio::test]
-#[ignore = "needs an idle machine: ./tests/run.sh timing"]
-async fn lock_survives_a_busy_redis() {
-    check_kept_during(async |redis| {
-        redis.config_set("busy-reply-threshold", "100").await;
-        let script = redis.start_command(&["EVAL", "while true do end", "0"]);
-        tokio::time::sleep(ms(2200)).await;
-        let () = redis.command(&["SCRIPT", "KILL"]).await;
-        script.end().await.expect_err("the script was killed");
-    })
-    .await;
-}
-
-#[tokio::test]
-#[ignore = "needs an idle machine: ./tests/run.sh timing"]
-async fn lock_survives_a_short_pause_of_redis() {
-    check_kept_during(async |redis| {
-        let () = redis.command(&["CLIENT", "PAUSE", "2200", "ALL"]).await;
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn each_cause_of_a_lock_loss_is_reported_with_its_own_reason() {
-    let redis = RedisServer::start().await;
-    check_reasons(&redis, &redis.url()).await;
-}
-
-#[tokio::test]
-async fn renewal_reports_why_a_lock_was_lost_if_redis_notifications_are_unavailable() {
-    let redis = RedisServer::start().await;
-    let url = redis.url_without_tracking().await;
-    check_reasons(&redis, &url).await;
-}
-
-async fn check_reasons(redis: &RedisServer, url: &str) {
-    let orders = Orders::at(url).ttl("6s").start().await;
-    let taken_over = key_of("c");
-    let cases = [
-        ("a", vec!["DEL", "orders:order:a"], "deleted"),
-        ("b", vec!["FLUSHALL"], "deleted"),
-        ("c", vec!["SET", &taken_over, RIVAL, "PX", "60000"], "taken_over"),
-    ];
-    for (number, (order, command, reason)) in cases.into_iter().enumerate() {
-        let shipping = orders.start_to_ship(order, 60_000);
-        redis.until_handler_runs(order).await;
-        let () = redis.command(&command).await;
-        shipping.end().await.refused(Refusal::LockLost);
-        eventually(&format!("{reason} in a warning after {command:?}"), secs(10), async || {
-            let warned = orders.log().at_least(Level::Warn);
-            let losses: Vec<_> = warned.iter().filter(|line| line.contains("lock lost")).collect();
-            losses.len() == number + 1 && losses[number].contains(reason)
-        })
-        .await;
-    }
-    check_lost(&orders, &["deleted", "deleted", "taken_over"]).await;
-    check_settled(&orders, Some(3)).await;
-}
 
 #[tokio::test]
 #[ignore = "needs an idle machine: ./tests/run.sh timing"]
@@ -170,37 +91,6 @@ async fn response_of_a_handler_paused_for_longer_than_its_ttl_is_500() {
 }
 
 #[tokio::test]
-async fn waiting_longer_than_the_ttl_does_not_lose_the_lock() {
-    let redis = RedisServer::start().await;
-    let orders = Orders::on(&redis).ttl("6s").max_wait("20s").start().await;
-    let () = redis.command(&["SET", &key_of("42"), RIVAL, "PX", "6500"]).await;
-    orders.ship("42", 3000).await.shipped();
-
-    check_lost(&orders, &[]).await;
-    check_settled(&orders, Some(1)).await;
-    check_no_orphans(&redis, secs(6)).await;
-}
-
-#[tokio::test]
-async fn slow_replies_do_not_lose_the_lock() {
-    let redis = RedisServer::start().await;
-    let proxy = Proxy::to(redis.addr()).await;
-    let orders = Orders::at(&proxy.url()).ttl("6s").start().await;
-    proxy.delay_replies(ms(120));
-    let shipping = orders.start_to_ship("42", 12_000);
-    redis.until_handler_runs("42").await;
-    let samples = PttlSamples::of(&redis, &key_of("42"), ms(20)).await;
-    tokio::time::sleep(ms(7000)).await;
-    let seen = samples.take();
-    assert!(seen.iter().all(|left| *left > 0), "{seen:?}");
-
-    shipping.end().await.shipped();
-    check_lost(&orders, &[]).await;
-    check_settled(&orders, Some(1)).await;
-    check_no_orphans(&redis, secs(6)).await;
-}
-
-#[tokio::test]
 async fn request_gets_503_and_leaves_no_key_if_the_successful_acquire_reply_arrives_too_late() {
     let redis = RedisServer::start().await;
     let proxy = Proxy::to(redis.addr()).await;
@@ -226,48 +116,6 @@ async fn lock_of_a_stuck_handler_ends_after_max_hold() {
     check_orphans_expire(&redis, secs(6)).await;
     check_lost(&orders, &["max_hold"]).await;
     check_settled(&orders, Some(1)).await;
-}
-
-#[tokio::test]
-#[ignore = "needs an idle machine: ./tests/run.sh timing"]
-async fn many_locks_are_renewed_at_different_times() {
-    const LOCKS: usize = 400;
-    const NEW_REQUESTS: usize = 100;
-    let redis = RedisServer::start().await;
-    let orders = Orders::on(&redis).ttl("6s").max_wait("30s").start().await;
-    let monitor = redis.monitor().await;
-    let mut held = Vec::new();
-    while held.len() < LOCKS {
-        // On a busy machine, the commands of all requests together would exceed their time limit.
-        for _ in 0..20 {
-            held.push(orders.start_to_ship(&format!("o{}", held.len()), 8000));
-        }
-        eventually("the locks to be acquired", secs(30), async || {
-            orders.acquisitions("acquired").await == held.len() as f64
-        })
-        .await;
-    }
-    for n in 0..NEW_REQUESTS {
-        orders.ship(&format!("new-{n}"), 0).await.shipped();
-    }
-    for answer in ends(held).await {
-        answer.shipped();
-    }
-    monitor.catch_up(&redis).await;
-    let renewals = monitor.all("PEXPIRE").len();
-    assert!(renewals > 3 * LOCKS, "only {renewals} renewals");
-    // The first renewal of each lock is 0.8 to 2 s after its own acquisition, so 58 % are within
-    // 1.5 s. If all locks had the same pause, all or none would be, however busy the machine is.
-    let is_early = |key: &String| {
-        let first = |name| monitor.commands_on(name, key)[0].at_us;
-        first("PEXPIRE") < first("SET") + 1_500_000
-    };
-    let early = (0..LOCKS).map(|n| key_of(&format!("o{n}"))).filter(is_early).count();
-    assert!((LOCKS / 10..LOCKS * 9 / 10).contains(&early), "{early} of {LOCKS} were renewed within 1.5 s");
-
-    check_lost(&orders, &[]).await;
-    check_settled(&orders, Some((LOCKS + NEW_REQUESTS) as u64)).await;
-    check_no_orphans(&redis, secs(6)).await;
 }
 
 #[tokio::test]

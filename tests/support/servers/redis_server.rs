@@ -15,7 +15,6 @@ use redis::{AsyncConnectionConfig, FromRedisValue, RedisResult};
 use super::redis_monitor::Monitor;
 use super::tls::Certificates;
 use crate::checks::eventually::{eventually, ms, secs};
-use crate::clients::running::Running;
 use crate::processes::process::Process;
 
 const HOW_TO_GET_IT: &str = "install redis-server (apt-get install redis-server)";
@@ -203,11 +202,6 @@ impl RedisServer {
     /// Like [`command`](Self::command), for commands that may fail.
     pub async fn try_command<T: FromRedisValue>(&self, words: &[&str]) -> RedisResult<T> {
         run(self.url(), owned(words)).await
-    }
-
-    /// Runs one command in the background.
-    pub fn start_command(&self, words: &[&str]) -> Running<RedisResult<redis::Value>> {
-        Running::start(run(self.url(), owned(words)))
     }
 
     /// Overwrites a key for 5 minutes, like another program.
