@@ -7,6 +7,7 @@ use tower_redis_lock::{LockKey, MemoryStore};
 use crate::escapes::{from_url, readings};
 use crate::length::is_too_long;
 use crate::output::{errln, outln};
+use crate::pasted::keys_in;
 use crate::prefix::Prefix;
 use crate::redis::Redis;
 use crate::spellings::without;
@@ -22,6 +23,9 @@ pub(crate) struct Digest {
 }
 
 impl Digest {
+    /// The length of 16 digits and `/255`.
+    pub(crate) const LONGEST: usize = 20;
+
     /// The digest of a key that Redis has below the prefix.
     pub(crate) fn of(redis: &Redis, key: &LockKey) -> Self {
         let stored = [redis.prefix.as_bytes(), key.as_bytes()].concat();
@@ -87,7 +91,9 @@ pub(crate) fn digest(prefix: &Prefix, key: &LockKey) -> Result<Status> {
     let locker = prefix.locker(MemoryStore::new()).build()?;
     let digest_of =
         |other: &LockKey| format!("digest of {} is {}", other_key_text(key, other), locker.shown_key(other));
-    for reading in readings(key) {
+    let inner = keys_in(key);
+    let inner_keys = inner.iter().filter(|inner| Digest::parse(inner.as_bytes()).is_none()).cloned();
+    for reading in readings(key).into_iter().chain(inner_keys) {
         let bare = without(prefix, &reading).unwrap_or_else(|| reading.clone());
         if reading != *key {
             errln!("If a log or redis-cli added the escapes or quotes, the {}", digest_of(&bare));
@@ -115,7 +121,7 @@ pub(crate) fn digest(prefix: &Prefix, key: &LockKey) -> Result<Status> {
         );
     }
     name_invisible(key);
-    if let Some(digest) = Digest::parse(key.as_bytes()) {
+    if let Some(digest) = inner.iter().chain([key]).find_map(|text| Digest::parse(text.as_bytes())) {
         errln!("{digest} looks like a digest from a log or /debug/locks. `locks show` finds its lock.");
     }
     outln!("{}", locker.shown_key(key));

@@ -17,6 +17,7 @@ use tower_redis_lock::store::OwnerToken;
 
 use crate::digest::Digest;
 use crate::escapes::unescaped;
+use crate::options::refuse;
 use crate::output::{errln, outln};
 use crate::text::{shown, shown_key};
 use crate::{Result, Status};
@@ -44,19 +45,30 @@ pub(crate) struct Ages {
     by_token: HashMap<String, Inspected>,
     /// Why some ages are missing.
     gaps: Vec<String>,
+    /// The instances that did not report all of their locks.
+    pub(crate) incomplete: Vec<String>,
 }
 
 impl Ages {
     /// Asks all instances concurrently.
     pub(crate) async fn ask(instances: &[String]) -> Self {
         let mut ages = Self::default();
-        for answer in join_all(instances.iter().map(|url| inspection(url))).await {
-            match answer {
-                Ok((name, page)) => ages.add(&name, &page),
-                Err(error) => ages.gaps.push(error.to_string()),
+        let ask = async |text: &String| match url(text) {
+            Ok(url) => (name_of(&url), inspection(url).await),
+            Err(error) => ("(invalid URL)".to_owned(), Err(error)),
+        };
+        for (name, page) in join_all(instances.iter().map(ask)).await {
+            match page {
+                Ok(page) => ages.add(&name, &page),
+                Err(error) => ages.add_gap(&name, error.to_string()),
             }
         }
         ages
+    }
+
+    fn add_gap(&mut self, name: &str, reason: String) {
+        self.incomplete.push(name.to_owned());
+        self.gaps.push(reason);
     }
 
     fn add(&mut self, name: &str, page: &Value) {
@@ -68,7 +80,7 @@ impl Ages {
         let held = page["held"].as_array().map(Vec::as_slice).unwrap_or_default();
         self.by_token.extend(held.iter().filter_map(entry));
         if let Some(total) = page["held_total"].as_u64().filter(|&total| total > held.len() as u64) {
-            self.gaps.push(format!("{name} shows only the {} oldest of its {total} locks", held.len()));
+            self.add_gap(name, format!("{name} shows only the {} oldest of its {total} locks", held.len()));
         }
     }
 
@@ -85,8 +97,8 @@ impl Ages {
     }
 }
 
-pub(crate) async fn hot(url: &str) -> Result<Status> {
-    let (_, page) = inspection(url).await?;
+pub(crate) async fn hot(text: &str) -> Result<Status> {
+    let page = inspection(url(text).unwrap_or_else(|error| refuse(&error.to_string()))).await?;
     outln!("{:>6}  {:16}  LOCK", "COUNT", "DIGEST");
     for (lock, keys) in page["hot_keys"].as_object().into_iter().flatten() {
         for hot in keys.as_array().into_iter().flatten() {
@@ -103,13 +115,11 @@ fn digest_or_key(text: &str) -> String {
     shown_key(&unescaped(text.as_bytes()))
 }
 
-/// The name of an instance for messages, and its page.
-async fn inspection(text: &str) -> Result<(String, Value)> {
-    let url = url(text)?;
+/// The page of an instance.
+async fn inspection(url: Uri) -> Result<Value> {
     let name = name_of(&url);
     let page = timeout(TIMEOUT, find_page(url)).await;
-    let page = page.map_err(|_| format!("cannot read {name}: no answer within {TIMEOUT:?}"))??;
-    Ok((name, page))
+    page.map_err(|_| format!("cannot read {name}: no answer within {TIMEOUT:?}"))?
 }
 
 /// Reads a URL, which may lack `http://`. The error does not repeat it, because of its password.

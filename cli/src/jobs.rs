@@ -34,7 +34,7 @@ pub(crate) async fn jobs(redis: &Redis, format: Format) -> Result<Status> {
         let rows = jobs.iter().map(|(key, job)| row(key, job));
         print_table(&Vec::from_iter([HEADER.map(str::to_owned)].into_iter().chain(rows)));
     }
-    if jobs.is_empty() {
+    if jobs.is_empty() && redis.is_complete() {
         errln!("No job was found. A job appears with its first run.");
         redis.prefix.print();
     }

@@ -82,8 +82,9 @@ pub(crate) fn print(redis: &Redis, status: Status, result: impl Serialize) -> Re
         #[serde(flatten)]
         result: T,
     }
-    let output =
-        Output { complete: status == Status::Complete, failed_masters: redis.failed_masters(), result };
+    let complete = status == Status::Complete;
+    let failed_masters = if complete { Vec::new() } else { redis.failed_masters() };
+    let output = Output { complete, failed_masters, result };
     let mut text = String::new();
     // JSON allows some characters that confuse a terminal. They can occur only in a string, where
     // their escapes mean the same.

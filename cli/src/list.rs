@@ -1,7 +1,6 @@
 //! `locks list`: all locks below the prefix, and none of the library's other keys there.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
 
 use serde::Serialize;
 use tower_redis_lock::store::OwnerToken;
@@ -23,6 +22,13 @@ struct Row<'a> {
     holder: Option<Holder>,
     digest: Digest,
     inspected: Option<&'a Inspected>,
+}
+
+impl Row<'_> {
+    /// The text that logs have instead of the key.
+    fn logged(&self) -> String {
+        self.inspected.map_or_else(|| self.digest.to_string(), |lock| lock.logged.clone())
+    }
 }
 
 pub(crate) async fn list(redis: &Redis, instances: &[String], format: Format) -> Result<Status> {
@@ -49,12 +55,12 @@ pub(crate) async fn list(redis: &Redis, instances: &[String], format: Format) ->
     rows.sort_by_cached_key(|row| (Reverse(row.inspected.map(|lock| lock.held_for)), row.key.clone()));
 
     if format.json {
-        print_json(redis, &rows)?;
+        print_json(redis, &rows, &ages)?;
     } else {
-        print_table(&rows);
+        print_table(&rows, &ages);
     }
     // After the rows, where a long list does not hide them.
-    if rows.is_empty() {
+    if rows.is_empty() && redis.is_complete() {
         errln!("No lock was found.");
         redis.prefix.print();
     }
@@ -63,22 +69,31 @@ pub(crate) async fn list(redis: &Redis, instances: &[String], format: Format) ->
     Ok(redis.status())
 }
 
-fn print_table(rows: &[Row<'_>]) {
-    outln!("{:16}  {:>9}  {:>9}  {:32}  HOLDER", "DIGEST", "TIME LEFT", "HELD FOR", "KEY");
-    for Row { key, holder, digest, inspected } in rows {
-        let (logged, held_for) = match inspected {
-            Some(lock) => (lock.logged.clone(), seconds(lock.held_for)),
-            None => (digest.to_string(), "-".to_owned()),
+fn print_table(rows: &[Row<'_>], ages: &Ages) {
+    // The first column has room for the number of a place, if any row needs it.
+    let widths = rows.iter().map(|row| row.logged().len()).filter(|width| *width <= Digest::LONGEST);
+    let width = widths.fold(16, usize::max);
+    outln!("{:width$}  {:>9}  {:>9}  {:32}  HOLDER", "DIGEST", "TIME LEFT", "HELD FOR", "KEY");
+    for row @ Row { key, holder, inspected, .. } in rows {
+        let held_for = match inspected {
+            Some(lock) => seconds(lock.held_for),
+            None if holder.is_none() || !ages.incomplete.is_empty() => UNREAD.to_owned(),
+            None => "-".to_owned(),
         };
         let [left, holder] = match holder {
             Some(holder) => [time_left(holder), holder.to_string()],
             None => [UNREAD; 2].map(str::to_owned),
         };
-        outln!("{logged:16}  {left:>9}  {held_for:>9}  {:32}  {holder}", key_text(key));
+        outln!("{:width$}  {left:>9}  {held_for:>9}  {:32}  {holder}", row.logged(), key_text(key));
     }
 }
 
-fn print_json(redis: &Redis, rows: &[Row<'_>]) -> Result<()> {
+fn print_json(redis: &Redis, rows: &[Row<'_>], ages: &Ages) -> Result<()> {
+    #[derive(Serialize)]
+    struct List<'a> {
+        failed_instances: &'a [String],
+        locks: Vec<Listed>,
+    }
     #[derive(Serialize)]
     struct Listed {
         #[serde(flatten)]
@@ -89,7 +104,8 @@ fn print_json(redis: &Redis, rows: &[Row<'_>]) -> Result<()> {
         lock: LockFields::new(redis, &row.key, row.holder.as_ref()),
         held_ms: row.inspected.map(|lock| millis(lock.held_for)),
     };
-    json::print(redis, redis.status(), BTreeMap::from([("locks", Vec::from_iter(rows.iter().map(listed)))]))
+    let list = List { failed_instances: &ages.incomplete, locks: rows.iter().map(listed).collect() };
+    json::print(redis, redis.status(), list)
 }
 
 /// Queues and fencing counters are strings too. If the value is known, the name alone does not

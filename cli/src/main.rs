@@ -17,6 +17,8 @@ mod length;
 mod list;
 mod options;
 mod output;
+mod pasted;
+mod places;
 mod prefix;
 mod progress;
 mod redis;
@@ -28,7 +30,7 @@ mod tls;
 
 use std::error::Error;
 
-use self::options::{Command, Options};
+use self::options::{Command, Options, refuse};
 use self::prefix::Prefix;
 use self::redis::Redis;
 
@@ -55,7 +57,8 @@ async fn run(Options { redis_url, tls, prefix, command }: Options) -> Result<Sta
     let prefix = || Prefix::required(prefix.as_deref());
     let redis = || {
         let prefix = prefix();
-        Redis::new(tls.store(&redis_url)?, prefix)
+        let store = tls.store(&redis_url).unwrap_or_else(|error| refuse(&tls::with_option_names(error)));
+        Redis::new(store, prefix)
     };
     match command {
         Command::Doctor => Ok(doctor::doctor(&redis()?).await),

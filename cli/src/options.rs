@@ -9,6 +9,7 @@ use tower_redis_lock::LockKey;
 
 use crate::escapes::readings;
 use crate::length::{TOO_LONG, is_too_long};
+use crate::pasted::keys_in;
 use crate::tls::Tls;
 
 const EXAMPLES: &str = "\
@@ -20,8 +21,9 @@ Examples:
 
 const MANUAL: &str = "\
 Permissions:
-  list, jobs, and a digest instead of a key need SCAN, which the Redis user of a service
-  normally lacks: run them as an administrator. Only `release --yes` changes a lock.
+  The Redis user needs the permissions of the service's user, including EVAL and EVALSHA.
+  list, jobs, and a digest instead of a key also need SCAN, which that user normally lacks:
+  run them as an administrator. Only `release --yes` changes a lock.
 
 Timeouts:
   A request to Redis has up to 5 s, and an instance has 2 s. After a master has timed out, the
@@ -33,7 +35,7 @@ Output:
 
   With --json, list, show and jobs print one object, unless they fail with status 1 or 2:
     complete        false if the status is 3
-    failed_masters  the cluster masters that could not be read, as host:port
+    failed_masters  the cluster masters that an incomplete result lacks, as host:port
   Each lock or job has these fields. A value is null if it is absent or could not be read:
     key             the exact key, without the prefix; escaped only if it is not UTF-8
     key_hex         the bytes of a key that is not UTF-8
@@ -43,9 +45,11 @@ Output:
 
 Exit status:
   0  the result is complete, even if no lock is held or an --inspect instance has failed
-  1  the command failed, or doctor found that locks cannot work
+  1  the command failed, for example because the given key could not be read, or doctor
+     found that locks cannot work
   2  an argument is invalid or missing
   3  the result is incomplete, because a part of Redis could not be read
+  For show and release, a held lock is a complete result, even if another master has failed.
   A reader that leaves early, as in `locks list | head`, does not change the status.";
 
 /// Show who holds which lock and how scheduled jobs have run, and release a lock by its token
@@ -87,12 +91,19 @@ pub(crate) enum Command {
     ///
     /// The list is sorted by key. With --inspect, the longest held locks come first. A string that
     /// another program stored under the prefix is listed too, because it blocks the lock of its key.
+    /// A key of another type, such as a hash, blocks its lock too, but is not listed: `locks show`
+    /// reports it. Nor is the mark of a job's tick, which delays the retry of a run that was cut
+    /// for up to one TTL.
     ///
     /// The command searches all keys of each master, and shows its progress on a terminal. If a
     /// master fails, the list has the locks of the others, and the status is 3. A "?" means that
     /// Redis named a key but refused to read it, as a cluster does while it is down.
     ///
-    /// With --json, the array "locks" has one more field, held_ms, which needs --inspect.
+    /// HELD FOR is "-" if no --inspect instance holds the lock, and "?" if that is unknown, because
+    /// an instance failed or reported only its oldest locks.
+    ///
+    /// With --json, the array "locks" has one more field, held_ms, which needs --inspect. The array
+    /// "failed_instances" names each instance that did not report all of its locks.
     #[command(verbatim_doc_comment)]
     List {
         /// Ask this instance how long it has held its locks; repeat the option for each instance
@@ -107,10 +118,12 @@ pub(crate) enum Command {
     /// Show one lock and its token, or one scheduled job
     ///
     /// If the key is free, the command tries its other spellings, and names the one that it found.
+    /// For a semaphore, it shows the first held place (permit), and names the others on stderr.
     ///
     /// With --json, the object has the fields of a lock, and these: held (true, false, or null if
     /// unknown), token, and job, which has the fields of `locks jobs --help`. If no lock has a
-    /// digest, key is null.
+    /// digest, key is null. If a master could not be searched for it, held is null too, and the
+    /// status is 3.
     #[command(verbatim_doc_comment)]
     Show {
         #[command(flatten)]
@@ -121,7 +134,9 @@ pub(crate) enum Command {
     /// Force the release of a lock if the given token holds it
     ///
     /// The holder's work may still be running, and the next holder's work can then overlap with it.
-    /// The command deletes the key, even if that key holds another program's data.
+    /// The command deletes the key, even if that key holds another program's data. It refuses a
+    /// value that is not a token: one that is empty, has over 128 bytes, is not UTF-8 or is not a
+    /// string. If no program needs such a value, delete its key with DEL in redis-cli.
     #[command(verbatim_doc_comment)]
     Release {
         #[command(flatten)]
@@ -168,7 +183,8 @@ pub(crate) enum Command {
     ///
     /// The status is 1 if locks cannot work, or if the server allows two holders. The check writes
     /// keys with random names. Run it as the service's user, and again as an administrator, for
-    /// whom it also finds misspelled prefixes, and a cluster that one lost master would take down.
+    /// whom it also finds a cluster that one lost master would take down, and held locks whose
+    /// prefix has stray whitespace or quotes around it. It finds no other misspelling of a prefix.
     #[command(verbatim_doc_comment)]
     Doctor,
 }
@@ -179,6 +195,7 @@ pub(crate) struct Key {
     ///
     /// Copy a key from `locks list`, a log or redis-cli, and put it in single quotes. It may have
     /// the prefix, and ":" instead of "%3A". For a key of over 256 bytes, give its digest.
+    /// A whole log line stands for its field `key`.
     #[arg(value_name = "KEY", value_parser = OsStringValueParser::new().try_map(lock_key), verbatim_doc_comment)]
     pub(crate) text: LockKey,
 }
@@ -210,5 +227,9 @@ fn lock_key(text: OsString) -> Result<LockKey, String> {
     let text = LockKey::exact(text.as_encoded_bytes())
         .map_err(|error| if text.is_empty() { error.to_string() } else { TOO_LONG.to_owned() })?;
     // Escapes can make the text of a short key too long. `meant` refuses it if it names no lock.
-    if readings(&text).iter().all(is_too_long) { Err(TOO_LONG.to_owned()) } else { Ok(text) }
+    if readings(&text).iter().chain(&keys_in(&text)).all(is_too_long) {
+        Err(TOO_LONG.to_owned())
+    } else {
+        Ok(text)
+    }
 }

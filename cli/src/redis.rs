@@ -10,9 +10,11 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
 use tower_redis_lock::store::{StoreError, StoreErrorKind};
-use tower_redis_lock::{Holder, LockKey, LockSettings, Locker, RedisStore};
+use tower_redis_lock::telemetry::KeyDisplay;
+use tower_redis_lock::{Holder, LockKey, LockSettings, Locker, MemoryStore, RedisStore};
 
 use crate::Status;
+use crate::escapes::unescaped;
 use crate::output::errln;
 use crate::prefix::Prefix;
 use crate::progress::with_progress;
@@ -26,10 +28,16 @@ pub(crate) const AT_A_TIME: usize = 128;
 /// About how many keys Redis examines for one page of [`RedisStore::scan_masters`].
 const PAGE: usize = 1000;
 
+/// Replaces the `WRONGTYPE` of Redis, which names a line of a script instead of the cause.
+const NO_STRING: &str = "another program stores a hash or another type that is not a string there, which \
+    blocks the lock: see \"Release a lock by force\" in the runbook";
+
 pub(crate) struct Redis {
     pub(crate) store: RedisStore,
     pub(crate) locker: Locker,
     pub(crate) prefix: Prefix,
+    /// Locks nothing, and only shows the names under which keys are stored.
+    names: Locker,
     /// The error of each master that has failed. Only the masters of a cluster have an address.
     failures: RefCell<BTreeMap<Option<String>, StoreError>>,
 }
@@ -38,7 +46,13 @@ impl Redis {
     pub(crate) fn new(store: RedisStore, prefix: Prefix) -> crate::Result<Self> {
         let settings = LockSettings::builder().command_timeout(TIMEOUT).build()?;
         let locker = prefix.locker(store.clone()).settings(settings).build()?;
-        Ok(Self { store, locker, prefix, failures: RefCell::default() })
+        let names = prefix.locker(MemoryStore::new()).show_keys(KeyDisplay::Plain).build()?;
+        Ok(Self { store, locker, prefix, names, failures: RefCell::default() })
+    }
+
+    /// The key of a semaphore's `place` as [`scan`](Self::scan) finds it, with the prefix inside.
+    pub(crate) fn as_listed(&self, place: &LockKey) -> Option<LockKey> {
+        self.prefix.strip(&unescaped(self.names.shown_key(place).as_bytes()))
     }
 
     /// Reads `key`, which lacks the prefix. Fails immediately if its master has failed before.
@@ -50,13 +64,19 @@ impl Redis {
         if !self.is_complete() {
             self.check_master(&master())?;
         }
-        let holder = self.locker.holder(key).await;
-        if let Err(error) = &holder
-            && error.kind() != StoreErrorKind::WrongType
-        {
-            self.note_failure(master(), error);
+        match self.locker.holder(key).await {
+            Err(error) if error.kind() == StoreErrorKind::WrongType => {
+                Err(StoreError::new(error.kind(), NO_STRING))
+            }
+            holder => holder.inspect_err(|error| self.note_failure(master(), error)),
         }
-        holder
+    }
+
+    /// Whether `key` has a value of any type. `false` if the key cannot be read: one failed master
+    /// must not hide a lock on another. The failure is remembered.
+    pub(crate) async fn exists(&self, key: &LockKey) -> bool {
+        let read = self.holder(key).await;
+        matches!(read, Ok(Some(_))) || is_other_type(&read)
     }
 
     /// As [`holder`](Self::holder), but a value that is not a string counts as missing.
@@ -139,6 +159,13 @@ impl Redis {
         if self.is_complete() { Status::Complete } else { Status::Incomplete }
     }
 
+    /// Names the prefix as a likely cause of an empty result, unless a failure can explain that result.
+    pub(crate) fn suspect_prefix(&self) {
+        if self.is_complete() {
+            self.prefix.print();
+        }
+    }
+
     pub(crate) fn failed_masters(&self) -> Vec<String> {
         self.failures.borrow().keys().flatten().cloned().collect()
     }
@@ -154,6 +181,11 @@ impl Redis {
 /// A permission can depend on the key or the command, and its refusal costs no time.
 fn stands_for_all_keys(error: &StoreError) -> bool {
     error.kind() != StoreErrorKind::NoPermission
+}
+
+/// Whether the key has a value that is not a string.
+pub(crate) fn is_other_type(read: &Result<Option<Holder>, StoreError>) -> bool {
+    read.as_ref().is_err_and(|error| error.kind() == StoreErrorKind::WrongType)
 }
 
 /// Whether the cluster is down. Reading more keys would then only cost a timeout for each master.

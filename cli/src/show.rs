@@ -11,9 +11,9 @@ use crate::job_state::Job;
 use crate::json::{self, JobFields, LockFields};
 use crate::options::Format;
 use crate::output::{errln, outln};
-use crate::redis::{Redis, is_down};
+use crate::redis::{Redis, is_down, is_other_type};
 use crate::spellings::{Meant, caveat, explain_free, has_record, meant};
-use crate::text::{UNREAD, key_text, shown, time_left};
+use crate::text::{NO_TOKEN, UNREAD, key_text, shown, time_left};
 use crate::{Result, Status};
 
 #[derive(Serialize)]
@@ -32,8 +32,9 @@ pub(crate) async fn show(redis: &Redis, given: LockKey, format: Format) -> Resul
     };
     let read = redis.holder(&key).await;
     let is_held = matches!(read, Ok(Some(_)));
+    let is_error = is_down(&read) || is_other_type(&read);
     let is_job =
-        (is_held && name_of(key.as_bytes()).is_some()) || (!is_down(&read) && has_record(redis, &key).await);
+        (is_held && name_of(key.as_bytes()).is_some()) || (!is_error && has_record(redis, &key).await);
     let job = if is_job { Some(Job::read(redis, &key).await) } else { None };
     let (holder, status) = match &job {
         Some(job) => {
@@ -71,14 +72,17 @@ pub(crate) async fn show(redis: &Redis, given: LockKey, format: Format) -> Resul
 
 pub(crate) fn show_unknown(redis: &Redis, digest: &Digest, format: Format) -> Result<Status> {
     if format.json {
-        let shown =
-            Shown { lock: LockFields::without_key(digest), held: Some(false), token: None, job: None };
-        json::print(redis, Status::Complete, shown)?;
-    } else {
+        let held = redis.is_complete().then_some(false);
+        let shown = Shown { lock: LockFields::without_key(digest), held, token: None, job: None };
+        json::print(redis, redis.status(), shown)?;
+    } else if redis.is_complete() {
         outln!("no held lock has the key or digest {digest}");
+    } else {
+        outln!("the lock with the digest {digest} may be held: a part of Redis could not be searched");
     }
-    redis.prefix.print();
-    Ok(Status::Complete)
+    redis.suspect_prefix();
+    redis.warn_of_failures();
+    Ok(redis.status())
 }
 
 async fn name_other_job(redis: &Redis, given: &LockKey, shown: &LockKey) {
@@ -109,7 +113,8 @@ fn print_lines(redis: &Redis, key: &LockKey, holder: Option<&Holder>, job: Optio
     }
     match holder.map(Holder::token) {
         Some(Some(token)) => outln!("token      {}", shown(token.as_str().as_bytes())),
-        Some(None) => outln!("token      unknown: the value is not a lock"),
+        // A script takes the line that begins with "token" for the token.
+        Some(None) => outln!("value      {NO_TOKEN}"),
         None => {}
     }
 }

@@ -1,6 +1,8 @@
 //! Finds the lock or the job that an operator means by the text of a key, or by a digest.
 
-use futures_util::future::join_all;
+use std::num::NonZeroU8;
+
+use futures_util::{StreamExt, stream};
 use tower_redis_lock::LockKey;
 
 use crate::Result;
@@ -10,15 +12,17 @@ use crate::job_keys::{job_named_by, keys_of_name, record_key};
 use crate::length::{TOO_LONG, is_too_long};
 use crate::options::refuse;
 use crate::output::errln;
+use crate::pasted::keys_in;
+use crate::places::{first_place, held_places};
 use crate::prefix::Prefix;
-use crate::redis::{Redis, is_down};
+use crate::redis::{AT_A_TIME, Redis, is_down};
 use crate::text::{key_text, name_invisible, other_key_text};
 
 pub(crate) enum Meant {
     /// The key of the lock or job that the text names. Otherwise the text without its prefix: that
     /// key is free or could not be read, so the caller has to read it.
     Key(LockKey),
-    /// Each master was searched for this digest, and none has its lock.
+    /// No master that could be searched has a lock with this digest.
     UnknownDigest(Digest),
 }
 
@@ -32,10 +36,22 @@ pub(crate) async fn meant(redis: &Redis, text: LockKey) -> Result<Meant> {
         && let Some(key) = find(redis, &text).await?
     {
         name_other_spelling(&redis.prefix, &text, &key);
-        return Ok(Meant::Key(key));
+        let mut places = held_places(redis, &key, NonZeroU8::MAX).await;
+        if !places.is_empty() && redis.exists(&key).await {
+            places.insert(0, key.clone());
+        }
+        return Ok(Meant::Key(first_place(redis, &places).unwrap_or(key)));
     }
     if let Some(digest) = readings(&text).iter().find_map(|reading| Digest::parse(reading.as_bytes())) {
         return find_digest(redis, digest).await;
+    }
+    match &keys_in(&text)[..] {
+        [] => {}
+        [only] => {
+            errln!("Nothing was found under the whole text. This answer is for {}.", key_text(only));
+            return Box::pin(meant(redis, only.clone())).await;
+        }
+        several => refuse(&format!("the text names several keys. Give one of: {}", names(several))),
     }
     if is_too_long(&plain) {
         // The message below calls the key free, which needs a successful read.
@@ -61,18 +77,12 @@ async fn find_digest(redis: &Redis, digest: Digest) -> Result<Meant> {
     })?;
     found.sort();
     found.dedup();
-    if found.is_empty() && !redis.is_complete() {
-        redis.warn_of_failures();
-        return Err(
-            format!("the digest {digest} was not found, but a part of Redis could not be searched").into()
-        );
-    }
-    let [(_, key), others @ ..] = &found[..] else { return Ok(Meant::UnknownDigest(digest)) };
-    if !others.is_empty() {
-        let others: Vec<_> = others.iter().map(|(digest, _)| digest.to_string()).collect();
-        errln!("Other places of this semaphore are held too: {}", others.join(" "));
-    }
-    Ok(Meant::Key(key.clone()))
+    let places: Vec<_> = found.into_iter().map(|(_, key)| key).collect();
+    Ok(first_place(redis, &places).map_or(Meant::UnknownDigest(digest), Meant::Key))
+}
+
+fn names(keys: &[LockKey]) -> String {
+    keys.iter().map(key_text).collect::<Vec<_>>().join(" ")
 }
 
 /// Warns if `key` differs from the `given` text by more than the prefix. The operator may mean a free
@@ -101,24 +111,30 @@ async fn find(redis: &Redis, text: &LockKey) -> Result<Option<LockKey>> {
 /// These are considered only if the key, as it is given, is free and belongs to no job.
 async fn named_by(redis: &Redis, key: &LockKey) -> Result<Option<LockKey>> {
     let given: Vec<_> = [Some(key.clone()), without(&redis.prefix, key)].into_iter().flatten().collect();
+    let has_place = async |key: &LockKey, last| !held_places(redis, key, last).await.is_empty();
     for key in &given {
-        if exists(redis, key).await || has_record(redis, key).await {
+        if redis.exists(key).await || has_record(redis, key).await || has_place(key, NonZeroU8::MAX).await {
             return Ok(Some(key.clone()));
         }
     }
     let mut others: Vec<_> = given.iter().flat_map(escaped_spellings).chain(keys_of_name(key)).collect();
     others.sort();
     others.dedup();
-    let mut found = matching(&others, async |key| exists(redis, key).await).await;
+    others.retain(|other| !given.contains(other));
+    let mut found = matching(&others, async |key| redis.exists(key).await).await;
     if found.is_empty() {
         found = matching(&others, async |key| has_record(redis, key).await).await;
+    }
+    if found.is_empty() {
+        let last = u8::try_from(1 + PLACES_OF_SPELLINGS / others.len().max(1)).ok().and_then(NonZeroU8::new);
+        found = matching(&others, async |key| has_place(key, last.unwrap_or(NonZeroU8::MAX)).await).await;
     }
     match &found[..] {
         [] => Ok(None),
         [only] => Ok(Some(only.clone())),
         several => {
-            let (text, names) = (key_text(key), several.iter().map(key_text).collect::<Vec<_>>().join(" "));
-            Err(format!("{text} can mean several locks or jobs. Give one of: {names}").into())
+            Err(format!("{} can mean several locks or jobs. Give one of: {}", key_text(key), names(several))
+                .into())
         }
     }
 }
@@ -126,35 +142,37 @@ async fn named_by(redis: &Redis, key: &LockKey) -> Result<Option<LockKey>> {
 /// Ends the statement that a key is free. It is a part of the result, because the operator may mean
 /// a key that was not read, and a script may not show stderr.
 pub(crate) fn caveat(redis: &Redis) -> &'static str {
-    if redis.is_complete() { "" } else { ", but another spelling of it, or its job, could not be read" }
+    if redis.is_complete() {
+        ""
+    } else {
+        ", but another spelling of it, its semaphore or its job could not be read"
+    }
 }
 
 /// Prints why a key may be free although the operator expects a lock.
 pub(crate) async fn explain_free(redis: &Redis, key: &LockKey) {
     if let Some(visible) = name_invisible(key)
         && let Ok(Some(visible)) = find(redis, &visible).await
-        && exists(redis, &visible).await
+        && (redis.exists(&visible).await || !held_places(redis, &visible, NonZeroU8::MAX).await.is_empty())
     {
         errln!("Did you mean {}? That key is held.", key_text(&visible));
     }
-    redis.prefix.print();
+    redis.suspect_prefix();
 }
 
 async fn matching(keys: &[LockKey], test: impl AsyncFn(&LockKey) -> bool) -> Vec<LockKey> {
-    let results = join_all(keys.iter().map(|key| test(key))).await;
+    let results: Vec<_> = stream::iter(keys).map(|key| test(key)).buffered(AT_A_TIME).collect().await;
     keys.iter().zip(results).filter(|(_, matches)| *matches).map(|(key, _)| key.clone()).collect()
-}
-
-/// `false` if the key cannot be read: one failed master must not hide a lock on another. `redis`
-/// remembers the failure.
-async fn exists(redis: &Redis, key: &LockKey) -> bool {
-    matches!(redis.holder(key).await, Ok(Some(_)))
 }
 
 pub(crate) async fn has_record(redis: &Redis, key: &LockKey) -> bool {
     let Ok(record) = record_key(key) else { return false };
-    exists(redis, &record).await
+    matches!(redis.holder(&record).await, Ok(Some(_)))
 }
+
+/// How many places are read for all other spellings of a key together. That is each possible place
+/// if the key has up to three colons. A semaphore fills its lowest free place first.
+const PLACES_OF_SPELLINGS: usize = 2048;
 
 /// Each colon doubles the number of keys to read, so later ones count as text of the last part.
 const MOST_COLONS: usize = 10;

@@ -11,6 +11,9 @@ use crate::output::errln;
 /// Stands for a value that could not be read from Redis.
 pub(crate) const UNREAD: &str = "?";
 
+/// Describes another program's string that cannot be passed to `force_release`.
+pub(crate) const NO_TOKEN: &str = "not a token: it is empty, has over 128 bytes or is not UTF-8";
+
 pub(crate) fn key_text(key: &LockKey) -> String {
     shown_key(key.as_bytes())
 }

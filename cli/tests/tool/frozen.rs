@@ -59,7 +59,11 @@ async fn frozen_or_failing_instance_gives_a_warning_and_the_list_with_the_ages_o
         list.args(["--inspect", instance]);
     }
     let mut hot = locks(&redis, &["hot", &frozen]);
-    let (list, hot) = tokio::join!(run(&mut list), run(&mut hot));
+    let mut table = locks(&redis, &["list", "--inspect", &frozen]);
+    let (list, hot, table) = tokio::join!(run(&mut list), run(&mut hot), run(&mut table));
+    let failed = json!([format!("{frozen}/"), "127.0.0.1:1/", format!("{healthy}/wrong"), "(invalid URL)"]);
+    assert_eq!(list.json()["failed_instances"], failed);
+    assert!(table.code == 0 && table.stdout[1].contains(" ?  order:42"), "{table:?}");
     assert!(list.code == 0 && list.json()["locks"][0]["held_ms"].is_u64(), "{list:?}");
     assert!(list.stderr.matches("warning: ").count() == 4 && list.stderr.contains(&silence), "{list:?}");
     assert!(hot.code == 1 && hot.stderr.contains(&silence), "{hot:?}");
@@ -86,23 +90,23 @@ async fn frozen_master_is_named_and_hides_only_its_own_locks_and_jobs() {
     let digests = tolerant_locker("redis://127.0.0.1:1", "shop");
     let [seen, unseen] = [&first[0], &lost[0]].map(|name| digests.shown_key(&key(name)));
     let (all_nodes, one_node) = (cluster.url(), cluster.nodes[0].url());
-    let (lists, [table], [held, found, free, hidden, not_found, unreleased, doctor]) = tokio::join!(
+    let (lists, [table, no_locks, no_jobs], [held, found, free, hidden, not_found, unreleased, doctor]) = tokio::join!(
         run_all(&all_nodes, [&["list", "--json"], &["jobs", "--json"]]),
-        run_all(&one_node, [&["list"]]),
+        run_all(&one_node, [&["list"], &["list", "--prefix", "none"], &["jobs", "--prefix", "none"]]),
         async {
             let commands: [&[&str]; 7] = [
                 &["show", &first[0]],
-                &["show", &seen],
+                &["show", &seen, "--json"],
                 &["show", &format!("{{shop:{}}}:a:b:c", first[0])],
                 &["show", &lost[0]],
-                &["show", &unseen],
+                &["show", &unseen, "--json"],
                 &["release", &lost[0], TOKEN, "--yes"],
                 &["doctor"],
             ];
             run_all(&all_nodes, commands).await
         }
     );
-    for partial in lists.iter().chain([&table]) {
+    for partial in lists.iter().chain([&table, &no_locks, &no_jobs, &not_found]) {
         assert!(partial.code == 3 && partial.stderr.lines().count() == 1, "{partial:?}");
         assert!(partial.stderr.starts_with("warning: ") && partial.stderr.contains(&frozen), "{partial:?}");
     }
@@ -121,11 +125,15 @@ async fn frozen_master_is_named_and_hides_only_its_own_locks_and_jobs() {
     assert_eq!(rows.collect::<Vec<_>>(), jobs);
     assert!(!column(&listed_jobs["jobs"], "state").contains(&"crashed"), "{listed_jobs}");
 
-    for shown in [held, found] {
-        assert!(shown.code == 0 && shown.stdout.last().unwrap().ends_with(TOKEN), "{shown:?}");
-    }
+    assert!(held.code == 0 && held.stdout.last().unwrap().ends_with(TOKEN), "{held:?}");
+    let summary = |ended: &Ended| {
+        json!(["complete", "failed_masters", "held", "token"].map(|name| ended.json()[name].clone()))
+    };
+    assert_eq!((found.code, summary(&found)), (0, json!([true, [], true, TOKEN])));
+    assert_eq!(summary(&not_found), json!([false, [frozen], null, null]));
+    assert!(!free.stderr.contains("The prefix is"), "{free:?}");
     assert!(free.code == 3 && free.stdout[0].contains("another spelling"), "{free:?}");
-    for failed in [hidden, not_found, unreleased] {
+    for failed in [hidden, unreleased] {
         assert!(
             failed.code == 1 && failed.stdout.is_empty() && failed.stderr.contains(&frozen),
             "{failed:?}"

@@ -34,7 +34,10 @@ async fn key_and_label_with_any_bytes_are_strings_that_lead_back_to_their_lock()
             "key": text, "key_hex": hex, "digest": digest, "holder": format!("01234567… {label}"),
             "label": label, "ttl_ms": -1, "held_ms": null,
         });
-        assert_eq!(list, json!({"complete": true, "failed_masters": [], "locks": [lock]}));
+        assert_eq!(
+            list,
+            json!({"complete": true, "failed_masters": [], "failed_instances": [], "locks": [lock]})
+        );
 
         lock.as_object_mut().unwrap().remove("held_ms");
         for (name, value) in [("token", json!(token)), ("held", json!(true)), ("job", json!(null))] {

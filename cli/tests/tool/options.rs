@@ -37,7 +37,7 @@ async fn tls_variables_may_be_empty_quoted_or_end_with_a_newline() {
 }
 
 #[tokio::test]
-async fn tls_error_names_the_option_the_file_and_the_cause() {
+async fn invalid_url_or_tls_option_gives_status_2_and_names_the_option_the_file_and_the_cause() {
     let files = Certificates::new();
     let [certificate, key, missing] = ["client.pem", "client.key", "missing"].map(|name| files.path(name));
     for (options, words) in [
@@ -45,11 +45,15 @@ async fn tls_error_names_the_option_the_file_and_the_cause() {
         (&["--redis-ca", &missing], "--redis-ca|missing|cannot be read"),
         (&["--redis-ca", "missing.pem"], "--redis-ca cannot be read|No such file"),
         (&["--redis-cert", &key, "--redis-key", &certificate], "--redis-cert|client.key|swapped"),
+        (&["--redis-url", "127.0.0.1:1"], "--redis-url|Redis URL"),
         (&["--redis-key", &key], "--redis-cert|--redis-key|together"),
         (&["--redis-server-name", "localhost:6380"], "--redis-server-name|host name|port"),
     ] {
-        let error = failure(locks_at(NOWHERE, &["list"]).args(options)).await;
-        assert!(words.split('|').all(|word| error.contains(word)), "{words}: {error}");
+        let ended = run(locks_at(NOWHERE, &["list"]).args(options)).await;
+        assert!(
+            ended.code == 2 && words.split('|').all(|word| ended.stderr.contains(word)),
+            "{words}: {ended:?}"
+        );
     }
 }
 

@@ -193,6 +193,28 @@ async fn answer_for_another_spelling_is_pointed_out_but_a_removed_prefix_is_not(
 }
 
 #[tokio::test]
+async fn key_with_the_text_around_it_gives_the_answer_of_the_key_alone() {
+    let redis = RedisServer::start().await;
+    let () = redis.command(&["SET", "shop:order:42", "token"]).await;
+    for id in ["42", "43"] {
+        let alone = output(&mut locks(&redis, &["show", &format!("order:{id}")])).await;
+        for text in [
+            "`order:ID`",
+            "“order:ID”",
+            "'order:ID',",
+            "\"order:ID\"\r",
+            r#" 1) "shop:order:ID""#,
+            r#"lock lost key="shop:order:ID" reason="deleted""#,
+            r#"{"log":"lock lost key=\"shop:order:ID\"\n"}"#,
+        ] {
+            assert_eq!(output(&mut locks(&redis, &["show", &text.replace("ID", id)])).await, alone, "{text}");
+        }
+    }
+    let () = redis.command(&["SET", "shop:`order:42`", "exact"]).await;
+    assert_eq!(field(&streams(&mut locks(&redis, &["show", "`order:42`"])).0, "token"), "exact");
+}
+
+#[tokio::test]
 async fn digest_does_not_print_one_text_for_two_keys() {
     let locker = tolerant_locker("redis://127.0.0.1:1", "shop");
     let (_, notes) = digest(r"a\u{20}");
@@ -201,12 +223,17 @@ async fn digest_does_not_print_one_text_for_two_keys() {
 }
 
 #[tokio::test]
-async fn token_that_ends_with_a_space_is_printed_as_release_needs_it() {
+async fn token_is_accepted_as_show_prints_it_and_with_added_quotes_or_whitespace() {
     let redis = RedisServer::start().await;
     let () = redis.command(&["SET", "shop:k", "token "]).await;
     let (shown, _) = streams(&mut locks(&redis, &["show", "k"]));
     streams(&mut locks(&redis, &["release", "k", field(&shown, "token"), "--yes"]));
     assert_eq!(redis.get("shop:k").await, None);
+    for pasted in ["\"token\"", "token ", "token\r", " `token`\n"] {
+        let () = redis.command(&["SET", "shop:k", "token"]).await;
+        streams(&mut locks(&redis, &["release", "k", pasted, "--yes"]));
+        assert_eq!(redis.get("shop:k").await, None, "{pasted}");
+    }
 }
 
 /// Runs the command that `message` has between backticks, in a shell with only these `variables`.
@@ -256,10 +283,24 @@ async fn digest_from_a_log_line_shows_its_lock_or_fails_if_the_user_may_not_scan
     let _guard = locker.acquire_unsupervised(&order).await.unwrap();
     let logged = locker.shown_key(&order);
     let in_json = format!(r#""key":"{logged}","#);
-    for text in [logged.to_uppercase(), format!("{logged}/1"), format!("key={logged}\n"), in_json] {
+    let line = format!(r#"lock="bills" key={logged} reason="deleted" held_for=1.2s"#);
+    for text in [
+        logged.to_uppercase(),
+        format!("{logged}/1"),
+        format!("key={logged}\n"),
+        format!("`{logged}`"),
+        format!("WARN request{{api_key=1 uri=/{}?key=2}}: lock lost {line}", "x".repeat(256)),
+        format!("lock lost \x1b[3mkey\x1b[0m\x1b[2m=\x1b[0m{logged}"),
+        format!("lock lost, key: {logged}, reason: deleted"),
+        format!(r#"{{"message":"lock lost",{in_json}"reason":"deleted"}}"#),
+        in_json,
+        line,
+    ] {
         assert_eq!(field(&streams(&mut locks(&redis, &["show", &text])).0, "key"), "order:42");
         assert!(digest(&text).1.contains("looks like a digest"), "{text}");
     }
+    let two = run(&mut locks(&redis, &["show", &format!("a key=4111111111111111\nb key={logged}")])).await;
+    assert!(two.code == 2 && two.stderr.contains("several keys"), "{two:?}");
     for absent in [format!("{logged}/2"), "4111111111111111".to_owned()] {
         let (answer, notes) = streams(&mut locks(&redis, &["show", &absent]));
         assert_eq!(answer, format!("no held lock has the key or digest {absent}\n"));
@@ -280,7 +321,7 @@ async fn digest_from_a_log_line_shows_its_lock_or_fails_if_the_user_may_not_scan
 }
 
 #[tokio::test]
-async fn digest_of_a_semaphore_whose_first_place_is_free_shows_another_place() {
+async fn key_or_digest_of_a_semaphore_whose_first_place_is_free_shows_another_place() {
     let redis = RedisServer::start().await;
     let (locker, export) =
         (tolerant_locker(&redis.url(), "shop"), key(b"export").at_most(3.try_into().unwrap()));
@@ -290,6 +331,15 @@ async fn digest_of_a_semaphore_whose_first_place_is_free_shows_another_place() {
     let logged = locker.shown_key(&export);
     let (shown, notes) = streams(&mut locks(&redis, &["show", &logged]));
     assert!(field(&shown, "token") == "two" && notes.contains(&format!("{logged}/3")), "{shown}{notes}");
+    let list = output(&mut locks(&redis, &["list"])).await;
+    assert_eq!(list[0].find("KEY"), list[1].find("place:"), "{list:#?}");
+
+    let () = redis.command(&["ACL", "SETUSER", "default", "-scan"]).await;
+    assert_eq!(streams(&mut locks(&redis, &["show", "export"])), (shown, notes));
+    let () = redis.command(&["SET", "shop:place:255:{shop:t:a%3Ab}", "last"]).await;
+    for text in ["t:a%3Ab", "t:a:b"] {
+        assert_eq!(field(&streams(&mut locks(&redis, &["show", text])).0, "token"), "last");
+    }
 }
 
 #[tokio::test]

@@ -58,6 +58,43 @@ async fn check_runbook(service: &str, masters: &[RedisServer]) {
 }
 
 #[tokio::test]
+async fn forced_release_of_a_value_that_is_no_token_leads_to_a_command_that_frees_the_key() {
+    let redis = RedisServer::start().await;
+    let (_, section) =
+        include_str!("../../../dashboards/RUNBOOK.md").split_once("### Release a lock by force").unwrap();
+    let release = blocks(section, "```sh\n").next().unwrap();
+    let delete = section.split('`').find(|code| code.contains(" DEL ")).unwrap();
+    let shell = async |script: &str| {
+        let mut shell = Command::new("bash");
+        shell.args(["-c", script]).env("LOCK_PREFIX", "shop:");
+        shell.env("PATH", format!("{}:{}", folder().display(), std::env::var("PATH").unwrap()));
+        run(shell.env("REDIS_URL", redis.url()).env("ADMIN_URL", redis.url())).await
+    };
+    for (store, cause) in [
+        ("'SET', KEYS[1], ''", "not a token"),
+        ("'SET', KEYS[1], string.rep('x', 311)", "not a token"),
+        ("'SET', KEYS[1], string.char(255)", "not a token"),
+        ("'HSET', KEYS[1], 'a', 'b'", "not a string"),
+    ] {
+        let () = redis.command(&["EVAL", &format!("redis.call({store})"), "1", "shop:order:42"]).await;
+        let shown = shell(r#"locks show '"order:42"' 2>&1"#).await.stdout.join("\n");
+        assert!(
+            shown.contains(cause) && !shown.contains("\ntoken") && !shown.contains("WRONGTYPE"),
+            "{shown}"
+        );
+        let refused = shell(release).await;
+        assert!(refused.code == 1 && refused.stdout.is_empty(), "{refused:?}");
+        assert!(
+            refused.stderr.contains(cause) && refused.stderr.contains("Release a lock by force"),
+            "{refused:?}"
+        );
+        assert_eq!(shell(delete).await.stdout, ["1"]);
+    }
+    let free = shell(release).await;
+    assert!(free.code == 0 && free.stdout == ["order:42 was free already"; 2], "{free:?}");
+}
+
+#[tokio::test]
 async fn runbook_commands_succeed_and_identify_the_lock_holder() {
     let (redis, cluster) = tokio::join!(RedisServer::start(), Cluster::without_replicas());
     let sentinel = Sentinel::start(redis.addr(), &[]).await;
