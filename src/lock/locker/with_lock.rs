@@ -84,7 +84,8 @@ impl Locker {
     /// - Redis is [overloaded](crate::guide::operations#load-and-overload), or was in the last 2 s. If many
     ///   keys have waiters, a network that suddenly becomes slower counts as an overload for up to 8 s.
     ///   Tens of milliseconds of jitter can count as an overload at any time, even at a few hundred
-    ///   requests a second.
+    ///   requests a second. So do slow replies to a process whose waiters for four keys have waited for half
+    ///   of their `max_wait`, and for at least 250 ms.
     /// - Attempts on many keys have timed out, as in a stall, and no later attempt has got a reply in
     ///   about the usual time.
     ///

@@ -161,8 +161,8 @@ impl Queue {
             Err(error) => return self.note_error(attempt, error),
         };
         let took = self.note_reply(reply, sent);
-        if attempt.waiter.is_some() && reply.is_refusal() {
-            self.note_held(attempt.key, reply, took);
+        if reply.is_refusal() {
+            self.note_held(attempt, reply, took);
         }
     }
 
@@ -202,12 +202,18 @@ impl Queue {
         }
     }
 
-    /// Records that an attempt found `key` held: the key counts as contended, and `took` becomes
-    /// the estimate of a round trip.
-    pub(super) fn note_held(&self, key: &LockKey, reply: &Reply, took: Duration) {
-        self.note_contention(key);
+    /// Records that a waiter's attempt found its key held: the key counts as contended, and `took`
+    /// becomes the estimate of a round trip.
+    pub(super) fn note_held(&self, attempt: &Attempt<'_>, reply: &Reply, took: Duration) {
+        let Some(waiter) = attempt.waiter else { return };
+        self.note_contention(attempt.key);
         let network = reply.link.server.latency.fastest();
-        self.overload.note_refusal(key.whole(), Timing { took, network }, Clock::system().now());
+        self.overload.note_refusal(
+            attempt.key.whole(),
+            waiter,
+            Timing { took, network },
+            Clock::system().now(),
+        );
         // The slow replies of an overload would make offers last for up to 2 s. An offer to a
         // request that has ended would then block its key long after the overload.
         let round_trip = if self.overload.is_suspected() { network } else { took };

@@ -10,6 +10,12 @@
 //! however slow Redis is, and many busy keys are harmless while Redis keeps up. Timeouts extend such
 //! a suspension, because too few replies arrive in a severe overload.
 //!
+//! **A jam needs less proof:** most refused attempts are slow, and those for several keys come from waiters
+//! that have used up half of their time. A busy machine gets there at a low rate, because a key is idle
+//! until the process with the offer is scheduled. After one hiccup, all waiters are then too old to
+//! [poll](super::slowness), and the queue serves fewer requests than arrive. Their order is worth little by
+//! then, since they are about to be refused.
+//!
 //! **Timeouts alone show only a stall, and suspend the queue until the first fast reply.** A busy
 //! service needs that suspension, so that Redis finds cheap scripts when it continues. A service
 //! with spare capacity gets a fast reply immediately, and a longer suspension would only let later
@@ -23,9 +29,11 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
+use super::slowness::POLL_FOR;
 use crate::clock::Moment;
 use crate::key::LockKey;
 use crate::log;
+use crate::store::queue::QueueEntry;
 
 /// A reply is slow if it takes this much longer than 1.5 times the network's latency. The factor
 /// allows for the jitter of a distant network, and this margin for ordinary scheduling delays.
@@ -37,6 +45,9 @@ const INTERVAL: Duration = Duration::from_millis(100);
 const LONGEST_GAP: Duration = Duration::from_secs(1);
 /// How many different keys need a slow attempt in an interval.
 const MANY_KEYS: usize = 8;
+/// How many different keys need a slow attempt of an [old waiter](is_old) in an interval. With
+/// fewer, a quiet process could leave the queue that protects it from busy ones.
+const JAMMED_KEYS: usize = 4;
 /// How many attempts must be delayed concurrently, on average over an interval. With fewer, the cause
 /// is another client or an unsteady network. A suspension would not cure that, and its loss of order
 /// would make more requests wait until they are refused.
@@ -85,8 +96,25 @@ struct Interval {
     slow: u32,
     /// The total time of the slow attempts that the network does not explain.
     delay: Duration,
-    /// The keys of slow attempts, up to [`MANY_KEYS`].
-    slow_keys: Vec<LockKey>,
+    slow_keys: Keys<MANY_KEYS>,
+    /// The keys of the slow attempts of old waiters.
+    jammed_keys: Keys<JAMMED_KEYS>,
+}
+
+/// Finds out whether there are `N` different keys.
+#[derive(Default)]
+struct Keys<const N: usize>(Vec<LockKey>);
+
+impl<const N: usize> Keys<N> {
+    fn add(&mut self, key: &LockKey) {
+        if !self.are_enough() && !self.0.contains(key) {
+            self.0.push(key.clone());
+        }
+    }
+
+    fn are_enough(&self) -> bool {
+        self.0.len() == N
+    }
 }
 
 /// How long an attempt took, and how much of that time the network explains.
@@ -106,17 +134,22 @@ impl Timing {
     }
 }
 
+/// Whether `waiter` has used up half of its time. A caller with a very short `max_wait` gets there without
+/// any jam.
+fn is_old(waiter: &QueueEntry) -> bool {
+    waiter.waited >= waiter.left.max(POLL_FOR)
+}
+
 impl Interval {
     fn add_slow(&mut self, key: &LockKey, delay: Duration) {
         self.slow += 1;
         self.delay = self.delay.saturating_add(delay);
-        if self.slow_keys.len() < MANY_KEYS && !self.slow_keys.contains(key) {
-            self.slow_keys.push(key.clone());
-        }
+        self.slow_keys.add(key);
     }
 
     fn is_slow(&self) -> bool {
-        self.slow > self.fast && self.delay >= INTERVAL * MANY_ATTEMPTS && self.slow_keys.len() == MANY_KEYS
+        let is_flooded = self.delay >= INTERVAL * MANY_ATTEMPTS && self.slow_keys.are_enough();
+        self.slow > self.fast && (is_flooded || self.jammed_keys.are_enough())
     }
 }
 
@@ -173,12 +206,15 @@ impl Overload {
 
     /// Records an attempt that found `key` held, with or without the queue. Slow refusals without
     /// the queue extend the suspension, so a lasting overload is not made worse every few seconds.
-    pub(super) fn note_refusal(&self, key: &LockKey, timing: Timing, now: Moment) {
+    pub(super) fn note_refusal(&self, key: &LockKey, waiter: &QueueEntry, timing: Timing, now: Moment) {
         self.note_reply(timing);
         let mut state = self.state.lock();
         state.overload.advance(now, &self.until);
         if timing.is_slow() {
             state.overload.interval.add_slow(key, timing.took - timing.network);
+            if is_old(waiter) {
+                state.overload.interval.jammed_keys.add(key);
+            }
         } else {
             state.overload.interval.fast += 1;
         }

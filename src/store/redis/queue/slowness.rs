@@ -22,7 +22,7 @@ const LATE_MARGIN: Duration = Duration::from_millis(15);
 const SLOW_FOR: Duration = Duration::from_secs(2);
 /// After this wait, a request joins the queue with its time of arrival, so that it cannot starve. It
 /// also joins if it has less than this time left. With 100 ms, the waiters in the queue still jam it.
-const POLL_FOR: Duration = Duration::from_millis(250);
+pub(super) const POLL_FOR: Duration = Duration::from_millis(250);
 
 /// A race between two replies can lose one of them, which the next late reply repairs.
 #[derive(Default)]

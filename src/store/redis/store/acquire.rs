@@ -46,7 +46,7 @@ impl RedisStore {
         let took = self.queue.note_reply(&reply, budget.started);
         match note_if_unanswered(&attempt, &reply, reply.set(attempt.token))? {
             Set::Decided(Acquire::Held(mut holder)) if is_poll => {
-                self.queue.note_held(attempt.key, &reply, took);
+                self.queue.note_held(&attempt, &reply, took);
                 holder.suspension = Some(Suspension::SlowProcess);
                 Ok(Acquire::Held(holder))
             }
@@ -100,8 +100,8 @@ impl RedisStore {
         attempt: Attempt<'_>,
         budget: Budget,
     ) -> Result<Acquire, StoreError> {
-        if matches!(set, Set::Exists { .. }) && attempt.waiter.is_some() {
-            self.queue.note_held(attempt.key, &first, budget.used().min(attempt.timeout));
+        if matches!(set, Set::Exists { .. }) {
+            self.queue.note_held(&attempt, &first, budget.used().min(attempt.timeout));
         }
         let second = self.attempt_by_script(&attempt, budget).await;
         let second = match set {

@@ -5,6 +5,7 @@ use std::time::Duration;
 use super::{Overload, Timing};
 use crate::clock::Moment;
 use crate::key::LockKey;
+use crate::store::queue::QueueEntry;
 use crate::store::redis::connection::latency::Latency;
 
 const fn ms(millis: u64) -> Duration {
@@ -17,6 +18,7 @@ struct Store {
     now: Moment,
     keys: u64,
     attempts: u64,
+    waiter: QueueEntry,
 }
 
 impl Store {
@@ -24,7 +26,9 @@ impl Store {
     fn new(network: u64, keys: u64) -> Self {
         let (latency, now) = (Latency::default(), Moment::ORIGIN + ms(60_000));
         latency.note(now, now + ms(network));
-        Self { overload: Overload::default(), latency, now: now + ms(network), keys, attempts: 0 }
+        let (waited, left, interval) = (ms(0), ms(1000), ms(0));
+        let waiter = QueueEntry { waited, left, interval, is_queued: true, is_unknown_to_store: false };
+        Self { overload: Overload::default(), latency, now: now + ms(network), keys, attempts: 0, waiter }
     }
 
     fn next_key(&mut self) -> LockKey {
@@ -37,6 +41,7 @@ impl Store {
         self.latency.note(Moment(self.now.0 - took * 1_000_000), self.now);
         self.overload.note_refusal(
             &key,
+            &self.waiter,
             Timing { took: ms(took), network: self.latency.fastest() },
             self.now,
         );
@@ -101,6 +106,29 @@ fn slow_refusals_at_a_low_rate_never_suspend_the_queue() {
     for _ in 0..1_000 {
         store.now = store.now + ms(2);
         assert_eq!(store.run(1, &[25]), 0);
+    }
+}
+
+#[test]
+fn slow_refusals_at_a_low_rate_suspend_the_queue_if_waiters_for_4_keys_have_used_half_of_their_time() {
+    for (keys, waited, left, took, is_jam) in [
+        (4, 500, 500, 25, true),
+        (3, 900, 100, 25, false),
+        (199, 499, 501, 25, false),
+        (199, 200, 0, 25, false),
+        (199, 900, 100, 5, false),
+    ] {
+        let mut store = Store::new(0, keys);
+        (store.waiter.waited, store.waiter.left) = (ms(waited), ms(left));
+        for _ in 0..20 {
+            store.now = store.now + ms(20);
+            store.refuse(took);
+        }
+        assert_eq!(
+            store.is_suspended(),
+            is_jam,
+            "{keys} keys, {waited} ms waited, {left} ms left, {took} ms"
+        );
     }
 }
 
