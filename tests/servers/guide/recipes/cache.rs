@@ -5,7 +5,7 @@ use test_support::eventually::{eventually, secs};
 use test_support::redis_server::RedisServer;
 use test_support::running::Running;
 use tower::BoxError;
-use tower_redis_lock::{AcquireError, LockError, Locker, lock_key};
+use tower_redis_lock::{AcquireError, LockError, Locker, LostReason, lock_key};
 
 use super::single_flight::{check_waiters_survive_a_late_crash, with_default_wait};
 use super::{End, Work};
@@ -84,6 +84,18 @@ async fn prices_are_computed_but_not_stored_while_the_redis_of_the_locks_or_of_t
     }
     Work::end(End::Error);
     assert_eq!(request(&instance(&healthy)).end().await.unwrap_err().to_string(), "the work has failed");
+}
+
+#[tokio::test]
+async fn prices_are_computed_again_but_not_stored_if_the_fill_loses_its_lock() {
+    let redis = RedisServer::start().await;
+    let served = request(&instance(&redis));
+    Work::until_started(1).await;
+    let () = redis.command(&["FLUSHALL"]).await;
+    Work::until_started(2).await;
+    Work::end(End::Success);
+    assert_eq!(served.end().await.unwrap(), "9.99");
+    assert_eq!(redis.get("cache:prices").await, None);
 }
 
 #[tokio::test]
