@@ -1,4 +1,5 @@
-//! The highest rate that eight instances serve on busy keys while CPU time is short, and a calm run.
+//! The highest rate that eight instances serve on busy keys while CPU time is short, and two runs at a
+//! fixed rate.
 //!
 //! A jam starts by chance and then feeds itself, so one rate says little. Each round searches a ladder of
 //! rates by bisection, with new instances for each rate.
@@ -28,12 +29,14 @@ const SPAN: Duration = Duration::from_secs(5);
 const MOST_REFUSED: f64 = 0.005;
 /// Four runs find the highest of this many rates.
 const RATES: i32 = 15;
-const CALM_RATE: u32 = 1000;
+const HICCUP: Duration = Duration::from_millis(400);
 
 #[derive(Clone, Copy, PartialEq)]
 enum Machine {
     /// Two endless loops for each core, and one instance is stopped for 80 of every 100 ms.
     Busy,
+    /// The same, and all instances are first stopped for a [`HICCUP`], which starts a jam.
+    AfterHiccup,
     /// Redis runs under valgrind on one core, and everything else on another.
     SlowRedis,
     Calm,
@@ -86,7 +89,7 @@ async fn run(machine: Machine, redis: &Redis, lock: &Build, rate: u32) -> Sample
     let ports = ports.iter().map(|[port]| port.to_string()).collect::<Vec<_>>().join(",");
     let (span, load) = (SPAN.as_millis().to_string(), format!("{rate},{}", machine.keys(rate)));
     let mut clients = Child::start_under(under, &["random keys", &ports, &span, &load]).await;
-    if machine != Machine::Busy {
+    if !matches!(machine, Machine::Busy | Machine::AfterHiccup) {
         return clients.ask().await;
     }
     // With a session of its own, the scheduler gives each loop as much time as all other processes together.
@@ -94,6 +97,11 @@ async fn run(machine: Machine, redis: &Redis, lock: &Build, rate: u32) -> Sample
     let _loops =
         join_all((0..cores * 2).map(|_| Child::start_under(&["setsid"], &["spin", "", "0", ""]))).await;
     let stutter = async {
+        if machine == Machine::AfterHiccup {
+            instances.iter().for_each(|instance| instance.signal(Signal::STOP));
+            sleep(HICCUP).await;
+            instances.iter().for_each(|instance| instance.signal(Signal::CONT));
+        }
         loop {
             for (signal, millis) in [(Signal::STOP, 80), (Signal::CONT, 20)] {
                 instances[0].signal(signal);
@@ -136,25 +144,28 @@ pub(crate) async fn measure(plan: &Plan, report: &mut Report) {
     }
     let head = ["load", "lock", "highest rate served", "range of the rounds", "ratio to hand-written"];
     report.table("busy", head.map(str::to_owned).into(), rows);
-    calm(&locks, plan, report).await;
+    fixed_rates(&locks, plan, report).await;
 }
 
-async fn calm(locks: &[Build], plan: &Plan, report: &mut Report) {
-    let redis = &Redis::start(Machine::Calm).await;
-    let mut contenders: Vec<_> = locks
-        .iter()
-        .map(|lock| Contender::new(lock.name, move || run(Machine::Calm, redis, lock, CALM_RATE)))
-        .collect();
-    interleave(&mut contenders, plan.rounds(5)).await;
-    let rows = contenders.iter().map(|contender| {
-        let [refused, p50, p99] = [0, 1, 2].map(|index| contender.median(|sample| sample[index]));
-        vec![contender.name.to_owned(), short(refused * 100.0), short(p50), short(p99)]
-    });
-    report.table(
-        "calm",
-        ["lock", "refused, %", "p50, ms", "p99, ms"].map(str::to_owned).into(),
-        rows.collect(),
-    );
+async fn fixed_rates(locks: &[Build], plan: &Plan, report: &mut Report) {
+    let mut rows = Vec::new();
+    for (machine, load, rate) in
+        [(Machine::Calm, "calm", 1000), (Machine::AfterHiccup, "busy machine, hiccup", 300)]
+    {
+        let redis = &Redis::start(machine).await;
+        let mut contenders: Vec<_> = locks
+            .iter()
+            .map(|lock| Contender::new(lock.name, move || run(machine, redis, lock, rate)))
+            .collect();
+        interleave(&mut contenders, plan.rounds(5)).await;
+        for contender in &contenders {
+            let [refused, p50, p99] = [0, 1, 2].map(|index| contender.median(|sample| sample[index]));
+            let figures = [rate.into(), refused * 100.0, p50, p99].map(short);
+            rows.push([load, contender.name].map(str::to_owned).into_iter().chain(figures).collect());
+        }
+    }
+    let head = ["load", "lock", "requests per second", "refused, %", "p50, ms", "p99, ms"];
+    report.table("busy fixed", head.map(str::to_owned).into(), rows);
 }
 
 /// The process of the clients. `load` is the rate and the number of keys. Prints a [`Sample`].

@@ -49,7 +49,9 @@ impl Locker {
     /// Free keys take one round trip for each 128, if the call can still wait for 100 ms and has no semaphore
     /// key. For that, the call tries its keys together, and releases those after the first busy one. A call or
     /// route that does not wait can therefore find such a key busy for a few round trips, or for one
-    /// `command_timeout` if the master of that key or of an earlier one stops answering. For 5 s after a store error, keys are acquired one by one.
+    /// `command_timeout` if the master of that key or of an earlier one stops answering. The call waits for all
+    /// replies, so its refusal can take that long too, even with a shorter `max_wait`. For 5 s after a store
+    /// error, keys are acquired one by one.
     ///
     /// [Semaphore keys](LockKey::at_most) are acquired last, in alphabetical order. For a limit per tenant and a
     /// common limit, [nest two locks](crate::guide::recipes#semaphores) instead.
