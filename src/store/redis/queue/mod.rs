@@ -21,8 +21,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use self::overload::{Overload, Timing};
-use self::slowness::Slowness;
+use self::overload::Overload;
+use self::slowness::{Slowness, Timing};
 use super::commands::{self, number, span, token};
 use super::connection::capability::Capability;
 use super::connection::link::Reply;

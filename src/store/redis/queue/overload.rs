@@ -29,7 +29,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use super::slowness::POLL_FOR;
+use super::slowness::{POLL_FOR, Timing};
 use crate::clock::Moment;
 use crate::key::LockKey;
 use crate::log;
@@ -117,21 +117,8 @@ impl<const N: usize> Keys<N> {
     }
 }
 
-/// How long an attempt took, and how much of that time the network explains.
-#[derive(Clone, Copy)]
-pub(super) struct Timing {
-    pub(super) took: Duration,
-    pub(super) network: Duration,
-}
-
-impl Timing {
-    pub(super) fn exceeds_network_by(self, margin: Duration) -> bool {
-        self.took > self.network * 3 / 2 + margin
-    }
-
-    fn is_slow(self) -> bool {
-        self.exceeds_network_by(SLOW_MARGIN)
-    }
+fn is_slow(timing: Timing) -> bool {
+    timing.exceeds_network_by(SLOW_MARGIN)
 }
 
 /// Whether `waiter` has used up half of its time. A caller with a very short `max_wait` gets there without
@@ -196,7 +183,7 @@ impl Overload {
 
     /// Records the reply to an attempt, whatever its result. A fast reply ends a stall.
     pub(super) fn note_reply(&self, timing: Timing) {
-        if self.has_timeouts.load(Ordering::Relaxed) && !timing.is_slow() {
+        if self.has_timeouts.load(Ordering::Relaxed) && !is_slow(timing) {
             let mut state = self.state.lock();
             state.stall = Detector::default();
             self.stalled_until.store(0, Ordering::Relaxed);
@@ -210,7 +197,7 @@ impl Overload {
         self.note_reply(timing);
         let mut state = self.state.lock();
         state.overload.advance(now, &self.until);
-        if timing.is_slow() {
+        if is_slow(timing) {
             state.overload.interval.add_slow(key, timing.took - timing.network);
             if is_old(waiter) {
                 state.overload.interval.jammed_keys.add(key);

@@ -12,7 +12,6 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use super::overload::Timing;
 use crate::clock::Moment;
 use crate::store::queue::QueueEntry;
 
@@ -23,6 +22,19 @@ const SLOW_FOR: Duration = Duration::from_secs(2);
 /// After this wait, a request joins the queue with its time of arrival, so that it cannot starve. It
 /// also joins if it has less than this time left. With 100 ms, the waiters in the queue still jam it.
 pub(super) const POLL_FOR: Duration = Duration::from_millis(250);
+
+/// How long an attempt took, and how much of that time the network explains.
+#[derive(Clone, Copy)]
+pub(super) struct Timing {
+    pub(super) took: Duration,
+    pub(super) network: Duration,
+}
+
+impl Timing {
+    pub(super) fn exceeds_network_by(self, margin: Duration) -> bool {
+        self.took > self.network * 3 / 2 + margin
+    }
+}
 
 /// A race between two replies can lose one of them, which the next late reply repairs.
 #[derive(Default)]

@@ -29,8 +29,8 @@ async fn call(kind: &str, locker: Locker, key: LockKey) {
         "spawn" => assert!(
             locker.spawn_with_lock(&key, |_| Work::run()).await.unwrap().await.unwrap_err().is_panic()
         ),
-        "schedule" => drop(locker.run_on_schedule_for(&key, hourly, |_| Work::run()).await),
-        "leader" => drop(locker.run_as_leader(&key, lead).await),
+        "schedule" => locker.run_on_schedule_for(&key, hourly, |_| Work::run()).await,
+        "leader" => locker.run_as_leader(&key, lead).await,
         path => drop(send(&app, service::post(path)).await),
     }
 }
