@@ -24,7 +24,7 @@ fuzz_target!(|input: (&[u8], u32)| {
 
     let wait = |value: HeaderValue| {
         let head = Request::builder().header("grpc-timeout", value).body(()).unwrap().into_parts().0;
-        client_timeout::ClientTimeout::default().of(&head).unwrap_or(Duration::MAX)
+        client_timeout::of_grpc(&head).unwrap_or(Duration::MAX)
     };
     let nanoseconds = [
         ('n', 1),

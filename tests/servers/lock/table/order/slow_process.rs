@@ -145,8 +145,9 @@ async fn waiter_queues_immediately_after_one_late_reply_or_with_a_distant_redis_
 #[tokio::test]
 #[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn quiet_instance_beside_seven_on_one_key_is_served_whether_it_is_slow_or_they_are() {
-    let redis = RedisServer::start_aged().await;
     for (is_quiet_slow, are_others_slow) in [(true, false), (false, true), (true, true)] {
+        // The last holder of a round loses its proxy, and so leaves its lock behind.
+        let redis = RedisServer::start_aged().await;
         let mut tasks = Vec::new();
         let mut start = async |is_slow| {
             let proxy = Proxy::to(redis.addr()).await;
