@@ -21,6 +21,9 @@ const KEYS: usize = 100;
 const SLOW: Duration = ms(200);
 /// A timer adds up to 1 ms, so the waiters spread over most of the 330 ms between two polls.
 const BETWEEN_ARRIVALS: Duration = ms(2);
+/// The latency for tests that run on a busy machine. A reply counts as fast up to 1.5 times as much. Without
+/// that room, the process becomes slow, and the polls of 100 waiters are a real overload.
+const DISTANT: Duration = ms(200);
 const LOG_LINE: &str = "lock queue suspended";
 
 /// In a debug build, 100 waiters need half a core. Together, these tests would cause a real overload
@@ -102,8 +105,7 @@ fn scripts(monitor: &Monitor) -> Vec<Command> {
 
 #[tokio::test]
 async fn slow_replies_to_waiters_for_100_keys_suspend_the_queue_until_replies_are_fast() {
-    // A reply counts as fast up to 1.5 times the network's latency, which leaves room for a busy machine.
-    check_queue_is_suspended_and_returns(ms(200)).await;
+    check_queue_is_suspended_and_returns(DISTANT).await;
 }
 
 #[tokio::test]
@@ -131,10 +133,10 @@ async fn check_queue_is_suspended_and_returns(network: Duration) {
 
 #[tokio::test]
 async fn waiter_removes_its_entry_when_the_queue_is_suspended() {
-    let waiting = Waiting::for_keys(KEYS, KEYS, Duration::ZERO).await;
+    let waiting = Waiting::for_keys(KEYS, KEYS, DISTANT).await;
     waiting.until_queues(KEYS).await;
     let monitor = waiting.redis.monitor().await;
-    waiting.proxy.delay_replies(SLOW);
+    waiting.proxy.delay_replies(DISTANT + SLOW);
     waiting.until_queues(0).await;
     monitor.catch_up(&waiting.redis).await;
     // An entry that is left to expire would get an offer that no request accepts.
@@ -143,7 +145,7 @@ async fn waiter_removes_its_entry_when_the_queue_is_suspended() {
 
 #[tokio::test]
 async fn instances_with_and_without_the_queue_exclude_each_other() {
-    let waiting = Waiting::overloaded(Duration::ZERO).await;
+    let waiting = Waiting::overloaded(DISTANT).await;
     let (ordered, shared) = (instance(&waiting.redis.url()), key("shared"));
     let guard = ordered.acquire_unsupervised(&shared).await.unwrap();
     let refused = waiting.locker.guard_within(&shared, ms(1)).await.unwrap_err();
