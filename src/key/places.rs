@@ -35,6 +35,11 @@ impl LockKey {
     /// different limits for the same key, as during a rollout, the highest one applies. Every
     /// acquire attempt checks all places, so keep limits below 64.
     ///
+    /// After a [reported timeout](crate::guide::guarantees#cancellation-and-timeouts), or a stream whose client
+    /// left, a place is freed, so that an outage downstream cannot use up the limit. A place that one call or layer
+    /// has locked together with an ordinary key instead stays busy for a TTL, like that key. For a plain limit
+    /// beside an order's lock, therefore use two layers or two calls.
+    ///
     /// If the [layer](crate::LockLayer::at_most) has a limit too, the lower one applies. `at_most` does
     /// nothing on one of the [`places`](Self::places), or on a semaphore's
     /// [held key](crate::HeldLock::key).
@@ -75,8 +80,8 @@ impl LockKey {
     ///
     /// /// How many bookings of a tenant run at a time. Bookings and imports must use the same limit.
     /// const BOOKINGS: NonZeroU8 = NonZeroU8::new(16).unwrap();
-    /// /// How long an import waits. Choose more than the slowest booking takes.
-    /// const IMPORT_WAIT: Duration = Duration::from_secs(10);
+    /// /// How long an import waits. Choose more than the TTL of 30 s plus the slowest booking.
+    /// const IMPORT_WAIT: Duration = Duration::from_secs(45);
     /// /// Stops an import job that hangs, which would block all bookings. The route has this limit by default.
     /// const IMPORT_LIMIT: Duration = Duration::from_mins(5);
     ///
@@ -109,15 +114,20 @@ impl LockKey {
     /// async fn import() {}
     /// ```
     ///
-    /// Set the limit above a tenant's peak booking concurrency, because the semaphore also limits
-    /// bookings while no import is running.
+    /// **A booking must lock its seat and its place in one key function or one `with_locks`.** If it then answers
+    /// 504, or its client leaves its stream, both keys stay busy for a TTL, because its write may still be in
+    /// flight. A place that is locked alone, or by a layer of its own, would be freed, and an import could start
+    /// during that write.
     ///
-    /// The import waits for earlier bookings. Later bookings
-    /// [normally](crate::Locker::with_lock) wait for the import, and get 429 after
-    /// their `max_wait`. If a process is killed, its places block imports until they expire. To wait
-    /// that long, set `IMPORT_WAIT` above the TTL.
+    /// Each such booking therefore costs its tenant a place for a TTL, and 16 of them within that time give all
+    /// of the tenant's bookings 429. Set the limit well above a tenant's peak booking concurrency, because the
+    /// semaphore also limits bookings while no import is running.
     ///
-    /// Every other route or job that changes a tenant's seats must take a place too. `IMPORT_LIMIT`
+    /// The import waits for earlier bookings, and for places that a timeout or a killed process has left to expire.
+    /// Later bookings [normally](crate::Locker::with_lock) wait for the import, even while it is still waiting, and
+    /// get 429 after their `max_wait`.
+    ///
+    /// Every other route or job that changes a tenant's seats must take a place in the same way. `IMPORT_LIMIT`
     /// applies only to the job: if an import by the route can take over 5 minutes, raise `max_hold`
     /// in that layer's [`settings`](crate::LockLayer::settings).
     pub fn places(&self) -> Vec<Self> {

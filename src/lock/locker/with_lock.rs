@@ -224,6 +224,7 @@ impl Locker {
         locks: &Locks,
         work: impl FnOnce() -> F,
     ) -> Work<Pin<Box<F>>> {
+        Reference::end_together(locks);
         Work::new(self.scope(kind, locks.iter().map(Reference::hold)).begin(), boxed_work(work))
     }
 }

@@ -22,9 +22,9 @@ pub(crate) enum Cause {
 }
 
 impl Cause {
-    /// Whether a semaphore's places are freed despite the cut. These causes are routine, so a few slow
-    /// calls, or clients that leave, would otherwise use up all places.
-    pub(super) fn spares_places(self) -> bool {
+    /// Whether a place that is [only a limit](super::Hold::is_only_a_limit) is freed despite the cut. These
+    /// causes are routine, so a few slow calls, or clients that leave, would otherwise use up all places.
+    pub(super) fn spares_limits(self) -> bool {
         matches!(self, Self::TimedOut | Self::StreamDropped)
     }
 }

@@ -11,16 +11,30 @@ use std::future::pending;
 
 use tokio::runtime::Handle;
 
-use super::Hold;
 use super::cause::Cause;
+use super::{Hold, Reference};
 use crate::clock::{Moment, OptionalMoment};
 use crate::telemetry::{Details, Event};
+
+impl Reference {
+    /// Lets the places among the `locks` of one call or layer end like its ordinary keys, if it has any.
+    ///
+    /// Such a place can keep other work away from the call's write, as a booking's place keeps out an
+    /// import that locks all places. That import would start during the write if a cut freed the place.
+    pub(crate) fn end_together(locks: &[Self]) {
+        if locks.len() > 1 && locks.iter().any(|lock| !lock.hold().is_only_a_limit()) {
+            for lock in locks {
+                lock.hold().lock().usage.is_only_a_limit = false;
+            }
+        }
+    }
+}
 
 impl Hold {
     pub(crate) fn mark_cut(&self, cause: Cause) {
         let now = self.now();
         let uses = &mut self.lock().usage;
-        if !(uses.is_place && cause.spares_places()) {
+        if !(uses.is_only_a_limit && cause.spares_limits()) {
             (uses.cut_by, uses.cut_at) = (Some(cause), OptionalMoment::of(now));
         }
     }

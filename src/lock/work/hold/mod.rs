@@ -56,8 +56,9 @@ pub(crate) struct Uses {
     cut_at: OptionalMoment,
     /// Whether the lock has been left to expire.
     is_expiring: bool,
-    /// Whether the lock was requested as any place of a semaphore.
-    is_place: bool,
+    /// Whether the lock was requested as any place of a semaphore, and no call or layer has listed it
+    /// together with an ordinary key. Such a place is only a limit, and does not protect a write.
+    is_only_a_limit: bool,
     /// Whether the client of the request that acquired this lock has disconnected.
     has_client_left: bool,
     has_aborted_handler: bool,
@@ -68,7 +69,7 @@ pub(crate) struct Uses {
 impl Uses {
     /// The uses of a lock that was just granted for `key`. [`Reference::new`] takes the owner's reference.
     pub(in crate::lock) fn of_owner(key: &LockKey) -> Self {
-        Self { references: 1, owners: 1, is_place: key.has_limit(), ..Self::default() }
+        Self { references: 1, owners: 1, is_only_a_limit: key.has_limit(), ..Self::default() }
     }
 }
 
@@ -86,6 +87,11 @@ impl Hold {
     /// Whether a loss of this lock stops its work, see [`OnLost`].
     pub(crate) fn stops_on_loss(&self) -> bool {
         self.context().settings.on_lost() == OnLost::Abort
+    }
+
+    /// Whether the lock is a place of a semaphore that was locked without an ordinary key.
+    pub(crate) fn is_only_a_limit(&self) -> bool {
+        self.lock().usage.is_only_a_limit
     }
 
     /// Records in the metrics that a handler was aborted because this lock was lost. The HTTP layer

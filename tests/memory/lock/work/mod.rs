@@ -5,6 +5,7 @@ mod endings;
 mod enclosing;
 mod dropped_calls;
 mod handles;
+mod permits;
 mod detached;
 mod spawned;
 mod truthful_errors;

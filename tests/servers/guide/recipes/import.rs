@@ -1,10 +1,15 @@
 //! The exclusive imports in the documentation of `LockKey::places`.
 
+use std::future::ready;
+use std::time::Instant;
 use std::{num::NonZeroU8, time::Duration};
 
-use axum::{BoxError, Router, extract::Path, routing::post};
+use axum::{BoxError, Router, body::Body, extract::Path, routing::post};
+use futures_util::stream::{StreamExt, once, pending};
+use http::StatusCode;
 use test_support::eventually::{eventually, ms, secs};
 use test_support::lockers::tolerant_locker;
+use test_support::raw_http::RawRequest;
 use test_support::redis_server::RedisServer;
 use test_support::running::Running;
 use tower_redis_lock::{KeyError, LockError, LockKey, LockLayer, LockSettings, Locker, LostReason, lock_key};
@@ -13,8 +18,11 @@ use super::{End, FastForward, MINUTE, Server, Work, at};
 
 test_support::recipe!("src/key/places.rs", "fn import_as_job");
 
-async fn book() {
-    Work::run().await.unwrap();
+/// A booking whose work fails answers 504. That of seat 99 answers with a stream that never ends.
+async fn book(Path((_, seat)): Path<(u64, u64)>) -> Result<Body, StatusCode> {
+    Work::run().await.map_err(|_| StatusCode::GATEWAY_TIMEOUT)?;
+    let rows = once(ready(Ok::<_, BoxError>("first row"))).chain(pending());
+    Ok(if seat == 99 { Body::from_stream(rows) } else { Body::empty() })
 }
 
 async fn import() {
@@ -79,6 +87,50 @@ async fn import_job_waits_for_running_bookings_and_refuses_new_ones() {
         Running::start(async move { job.end().await.unwrap() })
     })
     .await;
+}
+
+/// `cut` runs a booking whose write may still be in flight when it ends.
+async fn check_import_waits_for_the_ttl_after(cut: impl AsyncFnOnce(&Server)) {
+    let redis = RedisServer::start().await;
+    let ((_, bookings), (_, imports)) = (instance(&redis).await, instance(&redis).await);
+    let began = Instant::now();
+    cut(&bookings).await;
+    Work::end(End::Success);
+    assert_eq!(imports.http.post("/7/import").await.status, 200);
+    assert!(began.elapsed() >= LockSettings::default().ttl(), "the import ran after {:?}", began.elapsed());
+}
+
+#[tokio::test]
+async fn import_waits_until_the_permit_of_a_booking_that_answered_504_has_expired() {
+    check_import_waits_for_the_ttl_after(async |server| {
+        Work::end(End::Error);
+        assert_eq!(server.http.post("/7/seats/1").await.status, 504);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn import_waits_until_the_permit_of_a_booking_whose_client_left_its_stream_has_expired() {
+    check_import_waits_for_the_ttl_after(async |server| {
+        Work::end(End::Success);
+        let mut request = RawRequest::send(server.address, "POST", "/7/seats/99").await;
+        request.read_until("first row").await;
+        request.reset();
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn sixteen_bookings_that_answered_504_give_only_their_tenant_429() {
+    let redis = RedisServer::start().await;
+    let (_, server) = instance(&redis).await;
+    for seat in 0..BOOKINGS.get() {
+        Work::end(End::Error);
+        assert_eq!(server.http.post(&format!("/7/seats/{seat}")).await.status, 504);
+    }
+    Work::end(End::Success);
+    assert_eq!(server.http.post("/7/seats/50").await.status, 429);
+    assert_eq!(server.http.post("/8/seats/50").await.status, 200);
 }
 
 #[tokio::test]
