@@ -86,7 +86,14 @@ where
 }
 
 async fn open(address: &str, timeout: Option<Duration>) -> Result<Streaming<i32>, Status> {
-    let channel = Channel::from_shared(format!("http://{address}")).unwrap().connect().await.unwrap();
+    open_on(connect(address).await, timeout).await
+}
+
+async fn connect(address: &str) -> Channel {
+    Channel::from_shared(format!("http://{address}")).unwrap().connect().await.unwrap()
+}
+
+async fn open_on(channel: Channel, timeout: Option<Duration>) -> Result<Streaming<i32>, Status> {
     let (mut client, mut call) = (tonic::client::Grpc::new(channel), Request::new(()));
     if let Some(timeout) = timeout {
         call.set_timeout(timeout);
@@ -169,6 +176,51 @@ async fn timeout_or_cancellation_of_a_downstream_call_keeps_the_key_but_another_
             "{way}: {status}"
         );
         assert_eq!(locker.holder(&key()).await.unwrap().is_some(), way != "aborted", "{way}: {status}");
+    }
+}
+
+/// Makes a call that waits for a free HTTP/2 stream when its server sends `GOAWAY`. Returns the call's status, after
+/// checking that the server has not got that call.
+async fn call_during_goaway() -> Status {
+    let (calls, mut received) = tokio::sync::mpsc::unbounded_channel();
+    let methods = service_fn(move |call: http::Request<tonic::body::Body>| {
+        calls.send(()).unwrap();
+        let endless = service_fn(|_: Request<()>| ready(Ok(Response::new(pending().boxed() as Rows))));
+        let mut grpc = tonic::server::Grpc::new(ProstCodec::default());
+        async move { Ok::<_, Infallible>(grpc.server_streaming(endless, call).await) }
+    });
+    let (listener, (stop, stopped)) =
+        (TcpIncoming::bind(([127, 0, 0, 1], 0).into()).unwrap(), tokio::sync::oneshot::channel::<()>());
+    let address = listener.local_addr().unwrap().to_string();
+    let server = Server::builder().max_concurrent_streams(1);
+    tokio::spawn(server.serve_with_incoming_shutdown(methods, listener, stopped.map(drop)));
+    let channel = connect(&address).await;
+    let _uses_the_only_stream = open_on(channel.clone(), None).await.unwrap();
+    let shut_down = async {
+        sleep(ms(200)).await; // the call reaches hyper's connection task, which runs on this thread
+        drop(stop);
+    };
+    let (second, ()) = tokio::join!(open_on(channel, None), shut_down);
+    assert_eq!(std::iter::from_fn(|| received.try_recv().ok()).count(), 1);
+    second.unwrap_err()
+}
+
+#[tokio::test]
+async fn downstream_call_that_a_goaway_kept_from_being_sent_frees_the_key() {
+    for is_in_trailers in [false, true] {
+        let redis = RedisServer::start().await;
+        let locker = instance(&redis);
+        let method = move |_| async move {
+            let forward = call_during_goaway().map(Err);
+            if is_in_trailers {
+                Ok(Response::new(once(forward).boxed()))
+            } else {
+                Err(forward.await.unwrap_err())
+            }
+        };
+        let status = async { open(&serve(&locker, method), None).await?.message().await }.await.unwrap_err();
+        assert_eq!((status.code(), status.message()), (Code::Cancelled, "operation was canceled"));
+        assert_eq!(redis.get("bank:account:7").await, None, "in the trailers: {is_in_trailers}");
     }
 }
 

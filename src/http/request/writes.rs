@@ -4,6 +4,7 @@ use std::any::Any;
 use std::error::Error;
 
 use http::{HeaderMap, Method, Response};
+use percent_encoding::percent_decode;
 use tower::BoxError;
 
 use crate::http::options::policy::OnDisconnect;
@@ -68,5 +69,15 @@ fn is_elapsed(error: &dyn Any) -> bool {
 /// Whether a response's head or trailers have `DEADLINE_EXCEEDED` or `CANCELLED`. tonic reports the
 /// latter for its own timeouts, and if another server resets a call at its deadline.
 pub(super) fn is_grpc_timeout(headers: &HeaderMap) -> bool {
-    headers.get("grpc-status").is_some_and(|status| status == "4" || status == "1")
+    headers
+        .get("grpc-status")
+        .is_some_and(|status| status == "4" || (status == "1" && !was_never_sent(headers)))
+}
+
+/// Whether a `CANCELLED` is tonic's report of a call that hyper gave up before it sent any message, as
+/// after the `GOAWAY` of each deployment. Only the text tells that case from a timeout. If hyper changes
+/// the text, such a call counts as a timeout again, which is safe.
+fn was_never_sent(headers: &HeaderMap) -> bool {
+    let message = headers.get("grpc-message");
+    message.is_some_and(|message| percent_decode(message.as_bytes()).eq(*b"operation was canceled"))
 }

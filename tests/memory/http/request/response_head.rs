@@ -59,6 +59,25 @@ async fn answer_of_a_timeout_leaves_the_lock_to_expire_if_the_handler_may_write(
 }
 
 #[tokio::test(start_paused = true)]
+async fn cancelled_frees_the_key_only_with_the_exact_text_of_a_call_that_was_never_sent() {
+    for (code, message, is_cut) in [
+        ("1", "operation%20was%20canceled", false),
+        ("1", "operation was canceled", false),
+        ("1", "operation%20was%20cancelled", true),
+        ("1", "stock:%20operation%20was%20canceled", true),
+        ("1", "operation%20was%20canceled:%20reset", true),
+        ("1", "Timeout%20expired", true),
+        ("1", "", true),
+        ("4", "operation%20was%20canceled", true),
+    ] {
+        let (_, locker) = setup(LockSettings::builder());
+        let head = [("content-type", "application/grpc"), ("grpc-status", code), ("grpc-message", message)];
+        call(any(async move || head).layer(LockLayer::new(locker.clone(), key("k"))), Method::POST).await;
+        assert_eq!(expires(&locker, &key("k")).await, is_cut, "{code} {message}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn timeout_layer_inside_the_lock_is_a_cut_but_a_rejection_of_the_crate_is_not() {
     let (log, (_, locker)) = (Logged::start(), setup(LockSettings::builder()));
     let locks = LockLayer::new(locker.clone(), key("k"));
