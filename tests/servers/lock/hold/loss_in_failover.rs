@@ -4,8 +4,10 @@
 
 use std::convert::Infallible;
 use std::future::ready;
-use std::time::Duration;
+use std::mem::DropGuard;
+use std::time::{Duration, Instant};
 
+use futures_util::FutureExt;
 use futures_util::future::join_all;
 use http::{Request, Response};
 use test_support::cluster::Cluster;
@@ -13,14 +15,19 @@ use test_support::doubles::key;
 use test_support::eventually::{eventually, ms, secs, within};
 use test_support::guards::Guards;
 use test_support::instances::{acquire_when_available, instance, instance_on, take_turn};
+use test_support::lockers::builder_on;
 use test_support::proxy::Proxy;
 use test_support::redis_server::RedisServer;
+use test_support::rounds::check_in_one_of_four_rounds;
 use test_support::sentinels::Sentinels;
 use test_support::service::{TestBody, by_path, post, send};
+use tokio::runtime::Runtime;
 use tokio::time::sleep;
 use tower::{Layer, service_fn};
 use tower_redis_lock::bb8_redis::{RedisConnectionManager, bb8};
-use tower_redis_lock::{LockGuard, LockKey, LockLayer, Locker, LostReason, RedisStore};
+use tower_redis_lock::{
+    KeeperMode, LockGuard, LockKey, LockLayer, LockSettings, Locker, LostReason, RedisStore,
+};
 
 /// A user whose keys cannot be watched. As an option of the server, it exists after a restart too.
 const USER_WITHOUT_WATCH: [&str; 8] =
@@ -266,4 +273,55 @@ async fn holders_notice_the_empty_restart_of_a_cluster_master_before_new_work_st
     let rivals = Rivals::start(&url, [instance(&url), instance_without_watch(&url)]).await;
     restart_empty(&mut cluster.nodes[0], ms(200)).await;
     rivals.check_holders_notice_first().await;
+}
+
+/// Returns how much later than the first of 40 locks the last one was lost, after the empty restart of a cluster's
+/// master that then answers `CLUSTERDOWN` for 6 s.
+async fn spread_of_losses_after_clusterdown(misses_the_restart: bool) -> Duration {
+    let mut cluster = Cluster::start(3, &USER_WITHOUT_WATCH).await;
+    cluster.until_aged().await;
+    let store = RedisStore::new(&cluster.url().replace("://", "://blind:secret@")).unwrap();
+    let holder = builder_on(store, "p:", LockSettings::builder()).keeper(KeeperMode::Task).build().unwrap();
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    let of_holder = DropGuard::new(runtime, Runtime::shutdown_background);
+    let keys: Vec<_> = (0..40).map(|number| key(&format!("{{b}}{number}"))).collect();
+    let guards = of_holder.spawn(async move { holder.keep_all(&keys).await.unwrap() }).await.unwrap();
+    sleep(secs(1)).await;
+
+    let (resume, resumed) = std::sync::mpsc::channel::<()>();
+    if misses_the_restart {
+        // The holder's thread is blocked, as on an overloaded machine. Afterwards, its connections look as if
+        // they had been closed for being idle, and it has seen neither a refused connection nor a lower id.
+        of_holder.spawn(async move { resumed.recv() });
+    }
+    cluster.nodes[0].restart().await;
+    let () = cluster.nodes[0].command(&["CLUSTER", "DELSLOTS", "0"]).await;
+    cluster.nodes[0].use_connection_ids(200).await;
+    sleep(secs(1)).await;
+    drop(resume);
+    let repair = async {
+        sleep(secs(6)).await;
+        let () = cluster.nodes[0].command(&["CLUSTER", "ADDSLOTS", "0"]).await;
+    };
+    let losses = join_all(guards.held().iter().map(|held| held.lost().map(|_| Instant::now())));
+    let (mut losses, ()) = tokio::join!(losses, repair);
+    losses.sort();
+    losses[losses.len() - 1] - losses[0]
+}
+
+/// A lock whose failed renewal kept its backoff would be lost up to 0.5 s after the others.
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
+async fn holder_loses_all_locks_together_after_clusterdown_even_if_it_missed_the_restart() {
+    for misses_the_restart in [false, true] {
+        check_in_one_of_four_rounds(async || {
+            match spread_of_losses_after_clusterdown(misses_the_restart).await {
+                spread if spread < ms(80) => Ok(()),
+                spread => {
+                    Err(format!("{spread:?} between the losses; missed the restart: {misses_the_restart}"))
+                }
+            }
+        })
+        .await;
+    }
 }

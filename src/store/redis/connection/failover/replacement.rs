@@ -66,7 +66,8 @@ pub(crate) enum FailoverSign {
     /// host dies without closing its connections, this is the only symptom. A long network stall
     /// can also trigger this sign.
     Silent,
-    /// The server refused a write, because it became a replica or is loading its data.
+    /// The server refused a write, because it became a replica or is loading its data. Or it was not
+    /// ready for the first lock command of a connection, as a cluster's master is for 2 s after its start.
     RefusedWrite,
     RefusedConnection,
     /// After a reconnect, the server assigned a connection id no higher than the previous one. Ids
