@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::holding::Holding;
 use super::{Locker, several};
 use crate::error::AcquireError;
 use crate::key::LockKey;
@@ -45,24 +46,26 @@ impl Locker {
     }
 
     /// Acquires all `keys`, and counts that as one call. Returns one lock for each distinct key,
-    /// sorted by key.
+    /// sorted by key. `outer_layers` has the locks that the caller's request already holds.
     pub(crate) async fn run_call_of_all(
         &self,
         keys: &[LockKey],
         options: AcquireOptions,
+        outer_layers: &[Arc<Hold>],
     ) -> Result<Locks, AcquireError> {
         // A layer that only reuses the locks of an outer layer must not count the request again.
         if keys.is_empty() {
             return Ok(Locks::new());
         }
         let mut call = CallMetrics::new(self.metrics(), options.arrived);
+        let holding = Holding { outer_layers, earlier_keys: None };
         let result = match keys {
-            [key] => match self.run_acquisition(key, options).await {
+            [key] => match self.acquire_holding(key, options, holding).await {
                 Ok(lock) => Ok(Locks::from([lock])),
                 Err(error) => Err(error.of_key(key)),
             },
             // Box the multi-key future so that single-key requests do not pay for its size.
-            _ => Box::pin(several::acquire_all(self, keys, options)).await,
+            _ => Box::pin(several::acquire_all(self, keys, options, holding)).await,
         };
         options.count_call(&mut call, result.as_ref());
         result

@@ -18,7 +18,7 @@ use crate::lock::engine::{
     AcquireOptions, Engine, Interruption, MeteredStore, POLL_TOLERANCE, STEP_EVERY, Scheduled, TimerSlot,
     log_revocation,
 };
-use crate::lock::work::Reference;
+use crate::lock::work::{Hold, Reference};
 
 /// The locks that an acquire call has obtained but not yet returned to its caller, in the same
 /// order as the requested keys. Dropping this value releases them in the background. No work is
@@ -103,6 +103,14 @@ impl ProvisionalLocks {
 
     pub(crate) fn has(&self, index: usize) -> bool {
         self.0.state.lock().locks[index].is_some()
+    }
+
+    pub(super) fn any(&self, is_it: impl Fn(&Hold) -> bool) -> bool {
+        self.0.state.lock().locks.iter().flatten().any(|lock| is_it(lock.hold()))
+    }
+
+    pub(super) fn holds(&self) -> Vec<Arc<Hold>> {
+        self.0.state.lock().locks.iter().flatten().map(|lock| Arc::clone(lock.hold())).collect()
     }
 
     /// Removes and returns the locks at the given indexes, skipping any that have not been

@@ -84,7 +84,7 @@ impl Locker {
         work: impl FnOnce(HeldLocks) -> F,
     ) -> Result<F::Output, LockError> {
         self.admit().await?;
-        let locks = self.run_call_of_all(keys, self.call_options()).await?;
+        let locks = self.run_call_of_all(keys, self.call_options(), &[]).await?;
         let work = self.start(WorkKind::Call, &locks, || work(self.in_order(keys, &locks))).run_to_end();
         run(locks, work).await
     }
@@ -104,7 +104,7 @@ impl Locker {
         keys: &[LockKey],
         work: impl FnOnce(HeldLocks) -> F,
     ) -> Result<F::Output, LockError> {
-        let locks = self.run_call_of_all(keys, self.call_options()).await?;
+        let locks = self.run_call_of_all(keys, self.call_options(), &[]).await?;
         let work = self.start(WorkKind::ScopedCall, &locks, || work(self.in_order(keys, &locks)));
         run(locks, work).await
     }

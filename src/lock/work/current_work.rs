@@ -1,5 +1,8 @@
 //! The work that the calling code is a part of.
 
+use std::collections::HashSet;
+use std::sync::Arc;
+
 use super::hold::{Cause, Hold};
 use super::scope::{Scope, with_current};
 use crate::store::OwnerToken;
@@ -7,6 +10,16 @@ use crate::store::OwnerToken;
 /// Whether the calling code runs under a lock for which `is_it` returns true.
 pub(crate) fn runs_under(is_it: impl Fn(&Hold) -> bool) -> bool {
     with_current(|scope| scope.with_callers().flat_map(|scope| &scope.holds).any(|hold| is_it(hold)))
+}
+
+/// The locks that the calling code runs under, from the outermost work on. A lock that nested layers share
+/// is listed once.
+pub(crate) fn locks() -> Vec<Arc<Hold>> {
+    with_current(|scope| {
+        let (scopes, mut seen) = (scope.with_callers().collect::<Vec<_>>(), HashSet::new());
+        let holds = scopes.iter().rev().flat_map(|scope| &scope.holds);
+        holds.filter(|hold| seen.insert(Arc::as_ptr(hold))).cloned().collect()
+    })
 }
 
 /// Whether the caller runs under the lock with this token, and so must not wait for it.

@@ -1,5 +1,6 @@
 //! The metrics and the span of one acquisition.
 
+use std::fmt::Debug;
 use std::time::Duration;
 
 use tracing::Span;
@@ -79,9 +80,15 @@ impl<'a> AcquisitionMetrics<'a> {
 
     /// Derives the outcome from `error`. Also logs the current holder if the lock was contended, or
     /// the rejection if the queue was full. `is_own` means that the caller itself already holds the
-    /// lock.
+    /// lock. `holding` names the locks that the caller held while it waited, if any.
     #[cold]
-    pub(crate) fn failed(&mut self, key: &LockKey, error: &AcquireError, is_own: bool) {
+    pub(crate) fn failed(
+        &mut self,
+        key: &LockKey,
+        error: &AcquireError,
+        is_own: bool,
+        holding: Option<&dyn Debug>,
+    ) {
         self.outcome = AcquisitionOutcome::of(error);
         let log = self.metrics.log();
         if let AcquireError::Contended(holder) = error {
@@ -106,7 +113,7 @@ impl<'a> AcquisitionMetrics<'a> {
                 Event::HeldElsewhere
             };
             let details = Details { attempts: Some(self.attempts), wait: Some(wait), ..Details::of(key) };
-            log.write(event, Details { holder: Some(holder), ..details });
+            log.write(event, Details { holder: Some(holder), holding, ..details });
         } else if let AcquireError::QueueFull = error {
             let key = self.metrics.key_display().show(key);
             let reason = format_args!(

@@ -28,12 +28,17 @@ pub(crate) struct LockLog {
     pub(crate) keys: KeyDisplay,
     /// One rate limiter per event, in the same order as [`EVENTS`].
     throttles: Vec<Throttle>,
+    /// The same for lines that have the field `holding`. A deadlock also makes ordinary requests fail,
+    /// whose lines would otherwise suppress the one that explains it.
+    throttles_of_nested: Vec<Throttle>,
 }
 
 /// A log line's structured fields. Fields set to `None` are omitted.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Details<'a> {
     pub(crate) key: Option<&'a LockKey>,
+    /// The locks that the caller held while it waited for `key`.
+    pub(crate) holding: Option<&'a dyn fmt::Debug>,
     /// When a scheduled run was due, which try this is, and how long that try has been running.
     pub(crate) tick: Option<WallTime>,
     pub(crate) try_number: Option<u32>,
@@ -74,7 +79,8 @@ fn date(time: WallTime) -> impl Display {
 impl LockLog {
     pub(crate) fn new(lock: &'static str, keys: KeyDisplay, clock: &Clock) -> Self {
         let throttle = |row: &Row| Throttle::new(row.rate.lines(), row.rate.period(), clock);
-        Self { lock, keys, throttles: EVENTS.iter().map(throttle).collect() }
+        let throttles = || EVENTS.iter().map(throttle).collect();
+        Self { lock, keys, throttles: throttles(), throttles_of_nested: throttles() }
     }
 
     pub(crate) fn key<'a>(&self, key: &'a LockKey) -> DebugValue<ShownKey<'a>> {
@@ -109,7 +115,8 @@ impl LockLog {
 
     #[cold]
     pub(crate) fn write(&self, event: Event, details: Details<'_>) {
-        self.write_with(self.throttle(event), event, details);
+        let throttles = if details.holding.is_some() { &self.throttles_of_nested } else { &self.throttles };
+        self.write_with(&throttles[event as usize], event, details);
     }
 
     /// Logs a lost lock with an explanation of `reason`. All reasons share one rate limit.
@@ -143,6 +150,7 @@ impl LockLog {
                 tracing::$level!(
                     lock = self.lock,
                     key = details.key.map(|key| self.key(key)),
+                    holding = details.holding.map(debug),
                     tick = details.tick.map(|tick| display(date(tick))),
                     "try" = details.try_number,
                     duration = details.duration.map(debug),

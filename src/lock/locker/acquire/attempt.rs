@@ -5,6 +5,7 @@ use crate::clock::Moment;
 use crate::error::AcquireError;
 use crate::key::LockKey;
 use crate::lock::engine::{AcquireOptions, Claim, LockContext};
+use crate::lock::locker::holding::Holding;
 use crate::lock::locker::wait::{RetryState, SHORTEST_INTERVAL};
 use crate::store::queue::QueueEntry;
 use crate::store::{Acquire, AcquirePlace, Attempt};
@@ -17,6 +18,7 @@ use crate::store::{Acquire, AcquirePlace, Attempt};
 pub(super) async fn send_attempt(
     claim: &Claim,
     options: &AcquireOptions,
+    holding: &Holding<'_>,
     mut retry: Option<&mut RetryState>,
     number: u32,
     sent: Moment,
@@ -29,6 +31,7 @@ pub(super) async fn send_attempt(
         interval,
         is_queued: retry.is_some_and(|retry| retry.position() > 0),
         is_unknown_to_store: number == 1 || !claim.token_state.traces().of_earlier_commands(),
+        holds_a_lock: holding.has_ordinary_lock(),
     });
     let mut attempt = Attempt::new(
         claim.key(),

@@ -1,10 +1,27 @@
 //! Logs and counts the waits and the failure of an acquisition.
 
+use std::fmt;
+use std::sync::Arc;
+
 use super::Acquisition;
 use crate::error::AcquireError;
 use crate::key::LockKey;
 use crate::lock::engine::{Claim, IfHeld, KnownHolder, LockContext, WaitReason};
 use crate::lock::work::{Hold, current_work};
+
+/// How many of its caller's locks the log line of a refusal names. A call can hold thousands.
+const MOST_NAMED: usize = 4;
+
+/// Writes a list such as `[KEY, KEY, KEY, KEY, and 7 more]`. Each key is shown as its own locker logs it,
+/// so a hashed key stays hashed in the line of another locker.
+fn write_names(locks: &[Arc<Hold>], f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    let mut list = f.debug_list();
+    list.entries(locks.iter().take(MOST_NAMED).map(|hold| hold.metrics().key_display().show(hold.key())));
+    if locks.len() > MOST_NAMED {
+        list.entry(&format_args!("and {} more", locks.len() - MOST_NAMED));
+    }
+    list.finish()
+}
 
 impl Acquisition<'_> {
     /// Logs why the request is waiting, unless the reason is unchanged since its last wait.
@@ -67,7 +84,8 @@ impl Acquisition<'_> {
             return error;
         }
         let is_own = matches!(&error, AcquireError::Contended(holder) if holder.token().is_some_and(current_work::has_token));
-        self.metrics.failed(key, &error, is_own);
+        let names = fmt::from_fn(|f| write_names(&self.holding.locks(), f));
+        self.metrics.failed(key, &error, is_own, self.holding.has_any_lock().then_some(&names));
         if self.options.if_held == IfHeld::Skip && matches!(error, AcquireError::Contended(_)) {
             self.metrics.skipped();
         }

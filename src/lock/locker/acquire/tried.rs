@@ -19,12 +19,12 @@ use futures_util::future::join;
 use parking_lot::Mutex;
 use tokio::sync::oneshot::{Receiver, Sender};
 
-use super::Acquisition;
 use super::attempt::send_attempt;
+use super::{Acquisition, Call};
 use crate::clock::Moment;
 use crate::error::AcquireError;
 use crate::key::LockKey;
-use crate::lock::engine::{AcquireOptions, Claim, LockContext, LongWait, Next, Step};
+use crate::lock::engine::{AcquireOptions, Claim, LockContext, Next, Step};
 use crate::lock::locker::Locker;
 use crate::lock::work::Reference;
 
@@ -93,20 +93,20 @@ impl<'a> Tried<'a> {
         self,
         turn: Receiver<()>,
         next_turn: Sender<()>,
-        wait: &LongWait,
+        call: Call<'_>,
     ) -> Option<Result<Reference, AcquireError>> {
         let Self { locker, claim, options, is_first } = self;
         let (key, next_turn) = (claim.key().clone(), Mutex::new(Some(next_turn)));
         let end_batch = || drop(next_turn.lock().take());
         let in_turn = async {
             turn.await.inspect_err(|_| end_batch()).ok()?;
-            Some(Acquisition::among_several(locker, &key, options, wait))
+            Some(Acquisition::among_several(locker, &key, options, call))
         };
         let answered = async {
             // The background task has revoked the token if this thread stalled since `batch`.
             claim.token_state.begin_attempt()?;
             let of_attempt = if is_first { options } else { options.without_time() };
-            let (result, at) = send_attempt(&claim, &of_attempt, None, 1, options.since).await;
+            let (result, at) = send_attempt(&claim, &of_attempt, &call.holding, None, 1, options.since).await;
             let refusal = result.inspect_err(|_| end_batch()).err();
             Some(Box::new(Answered { claim, refusal, at }))
         };

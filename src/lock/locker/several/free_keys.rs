@@ -60,7 +60,7 @@ impl Several<'_> {
             let (next_turn, of_next) = oneshot::channel();
             let own_turn = std::mem::replace(&mut turn, of_next);
             acquisitions.push(async move {
-                let Some(result) = tried.acquire(own_turn, next_turn, self.wait).await else { return Ok(()) };
+                let Some(result) = tried.acquire(own_turn, next_turn, self.call).await else { return Ok(()) };
                 self.put(index, result)
             });
         }

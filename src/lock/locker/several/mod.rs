@@ -29,7 +29,8 @@ use futures_util::future::join_all;
 use tokio::time::timeout;
 
 use super::Locker;
-use super::acquire::acquire_among_several;
+use super::acquire::{Call, acquire_among_several};
+use super::holding::Holding;
 use super::provisional::ProvisionalLocks;
 use crate::error::AcquireError;
 use crate::key::LockKey;
@@ -57,7 +58,7 @@ struct Several<'a> {
     /// name a specific place, then the `at_most` key, which asks for any free place.
     keys: &'a [Key<'a>],
     locks: &'a ProvisionalLocks,
-    wait: &'a LongWait,
+    call: Call<'a>,
     options: AcquireOptions,
 }
 
@@ -78,6 +79,7 @@ pub(super) async fn acquire_all(
     locker: &Locker,
     keys: &[LockKey],
     mut options: AcquireOptions,
+    holding: Holding<'_>,
 ) -> Result<Locks, AcquireError> {
     let mut keys: Vec<_> = keys.iter().map(|given| Key { prefixed: locker.prefixed(given), given }).collect();
     // If the caller lists a key both with and without an `at_most` limit, lock only the plain key.
@@ -93,7 +95,8 @@ pub(super) async fn acquire_all(
         // Reserve one extra slot for the gate: an internal lock that lets only one call at a time
         // wait for multiple places of a semaphore.
         let locks = ProvisionalLocks::new(locker, keys.len() + 1, &options);
-        let several = Several { locker, keys: &keys, locks: &locks, wait: &wait, options };
+        let call = Call { wait: &wait, holding: Holding { earlier_keys: Some(&locks), ..holding } };
+        let several = Several { locker, keys: &keys, locks: &locks, call, options };
         let result = match locks.while_polled(several.acquire_all()).await {
             Ok(Ok(())) => locks.into_locks().await,
             Ok(Err(Refused { index, error })) => {
@@ -215,7 +218,7 @@ impl Several<'_> {
 
     async fn acquire_one(&self, key: LockKey, options: AcquireOptions) -> Result<Reference, AcquireError> {
         let options = AcquireOptions { since: self.locker.now(), ..options };
-        acquire_among_several(self.locker, key, options, self.wait).await
+        acquire_among_several(self.locker, key, options, self.call).await
     }
 
     /// Acquires the key at `index` and adds the lock to those acquired so far.

@@ -64,9 +64,13 @@ impl Slowness {
     }
 
     /// Whether `waiter` polls instead of joining the queue.
+    ///
+    /// A waiter that holds a lock never does. A poll hardly ever wins a key that another process hands over
+    /// among its own requests, so that waiter would keep its lock for [`POLL_FOR`] longer.
     pub(super) fn polls(&self, waiter: &QueueEntry, now: Moment) -> bool {
         let is_slow = now < Moment(self.slow_until.load(Ordering::Relaxed));
-        is_slow && waiter.is_unknown_to_store && waiter.waited < POLL_FOR && waiter.left >= POLL_FOR
+        let has_time = waiter.waited < POLL_FOR && waiter.left >= POLL_FOR;
+        is_slow && has_time && waiter.is_unknown_to_store && !waiter.holds_a_lock
     }
 }
 
@@ -88,6 +92,7 @@ mod tests {
         interval: Duration::ZERO,
         is_queued: false,
         is_unknown_to_store: true,
+        holds_a_lock: false,
     };
 
     /// Each reply is its time of arrival, and how long it took.

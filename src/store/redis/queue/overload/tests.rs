@@ -27,7 +27,14 @@ impl Store {
         let (latency, now) = (Latency::default(), Moment::ORIGIN + ms(60_000));
         latency.note(now, now + ms(network));
         let (waited, left, interval) = (ms(0), ms(1000), ms(0));
-        let waiter = QueueEntry { waited, left, interval, is_queued: true, is_unknown_to_store: false };
+        let waiter = QueueEntry {
+            waited,
+            left,
+            interval,
+            is_queued: true,
+            is_unknown_to_store: false,
+            holds_a_lock: false,
+        };
         Self { overload: Overload::default(), latency, now: now + ms(network), keys, attempts: 0, waiter }
     }
 

@@ -1,8 +1,13 @@
 //! The waiters of a slow process poll before they queue. A proxy that delays replies makes a locker slow.
 
+use std::convert::Infallible;
+use std::num::NonZeroU8;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use axum::middleware::{Next, from_fn};
+use axum::{Router, body::Body, routing::post};
+use http::Request;
 use test_support::doubles::key;
 use test_support::eventually::{eventually, ms, secs};
 use test_support::front::{Verdict, front};
@@ -13,7 +18,8 @@ use test_support::redis_server::{RIVAL, RedisServer};
 use test_support::rounds::check_in_one_of_four_rounds;
 use test_support::running::Running;
 use tokio::time::{Instant, sleep};
-use tower_redis_lock::{AcquireError, Locker};
+use tower::ServiceExt;
+use tower_redis_lock::{AcquireError, LockKey, LockLayer, Locker};
 
 const QUEUE: &str = "p:queue:{p:k}";
 const POLL_FOR: Duration = ms(250);
@@ -61,6 +67,81 @@ async fn waiter_of_a_slow_process_sends_no_script_and_joins_no_queue_for_250_ms(
     let polls = names.chunks(3).take_while(|poll| *poll == ["SET", "GET", "PTTL"]).count();
     assert!((1..=50).contains(&polls), "{names:?}");
     assert!(commands[1 + 3 * polls].words.iter().any(|word| word == QUEUE), "{names:?}");
+}
+
+/// Counts the polls that a slow process sends for the held key `k`, until `wait` has joined the queue.
+async fn polls_before_queueing<F>(wait: impl FnOnce(Locker) -> F) -> usize
+where
+    F: Future<Output: Send> + Send + 'static,
+{
+    let redis = RedisServer::start().await;
+    let (proxy, monitor) = (Proxy::to(redis.addr()).await, redis.monitor().await);
+    redis.rival_takes("p:k").await;
+    let _waiter = Running::start(wait(slow_instance(&proxy).await));
+    redis.until_key(QUEUE).await;
+    monitor.catch_up(&redis).await;
+    monitor.commands_on("PTTL", "p:k").iter().filter(|command| command.from != "lua").count()
+}
+
+/// Each waits for `k` while it holds `outer`.
+mod nested {
+    use super::*;
+
+    pub(super) async fn calls(locker: Locker, outer: LockKey) {
+        let inner = async |_| locker.with_lock(&key("k"), async |_| {}).await;
+        locker.with_lock_scoped(&outer, inner).await.unwrap().unwrap();
+    }
+
+    /// With `spawns`, a task between the layers hides the outer work, as tower's `Buffer` does.
+    pub(super) async fn layers(locker: Locker, outer: LockKey, spawns: bool) {
+        let between = move |request: Request<Body>, next: Next| async move {
+            match spawns {
+                true => tokio::spawn(next.run(request)).await.unwrap(),
+                false => next.run(request).await,
+            }
+        };
+        let route = post(async || ()).layer(LockLayer::new(locker.clone(), key("k")));
+        let route = route.layer::<_, Infallible>(from_fn(between)).layer(LockLayer::new(locker, outer));
+        Router::new()
+            .route("/", route)
+            .oneshot(Request::post("/").body(Body::empty()).unwrap())
+            .await
+            .unwrap();
+    }
+}
+
+#[tokio::test]
+async fn waiter_of_a_slow_process_that_holds_an_ordinary_lock_queues_without_a_poll() {
+    let of_one_call = |keys: Vec<LockKey>| {
+        move |locker: Locker| async move { locker.with_locks(&keys, async |_| {}).await.unwrap() }
+    };
+    let many = (0..128).map(|number| key(&format!("a{number}")));
+    let polls = [
+        polls_before_queueing(|locker| nested::calls(locker, key("shop"))).await,
+        polls_before_queueing(|locker| nested::layers(locker, key("shop"), false)).await,
+        polls_before_queueing(|locker| nested::layers(locker, key("shop"), true)).await,
+        polls_before_queueing(of_one_call(vec![key("a"), key("k")])).await,
+        // `k` begins the second batch of the call.
+        polls_before_queueing(of_one_call(many.chain([key("k"), key("z")]).collect())).await,
+    ];
+    assert_eq!(polls, [0; 5]);
+}
+
+#[tokio::test]
+async fn waiter_of_a_slow_process_polls_under_a_permit_and_for_the_first_key_of_a_call() {
+    let permit = || key("shop").at_most(NonZeroU8::new(3).unwrap());
+    let first_key =
+        async |locker: Locker| locker.with_locks(&[key("k"), key("z")], async |_| {}).await.unwrap();
+    // A process is slow for only 2 s, which a busy machine can use up before the wait begins.
+    check_in_one_of_four_rounds(async || {
+        let polls = [
+            polls_before_queueing(|locker| nested::calls(locker, permit())).await,
+            polls_before_queueing(|locker| nested::layers(locker, permit(), true)).await,
+            polls_before_queueing(first_key).await,
+        ];
+        if polls.contains(&0) { Err(format!("{polls:?}")) } else { Ok(()) }
+    })
+    .await;
 }
 
 #[tokio::test]
