@@ -37,13 +37,22 @@ pub(crate) trait Peer: Clone + Send + Sync + 'static {
 pub(crate) struct Ours(pub(crate) Locker);
 
 impl Ours {
+    pub(crate) const WITHOUT_QUEUE: &str = "ours, without the queue";
+
     pub(crate) async fn new(server: &Server) -> Self {
         Self::at(&server.url()).await
     }
 
     pub(crate) async fn at(url: &str) -> Self {
+        Self::on(RedisStore::new(url).expect("a valid URL"))
+    }
+
+    pub(crate) fn without_queue(url: &str) -> Self {
+        Self::on(RedisStore::new(url).expect("a valid URL").without_queue())
+    }
+
+    fn on(store: RedisStore) -> Self {
         let settings = LockSettings::builder().ttl(TTL).max_wait(Duration::from_secs(120)).build();
-        let store = RedisStore::new(url).expect("a valid URL");
         let locker = Locker::builder(store, "ours:").name("bench").settings(settings.expect("valid"));
         Self(locker.build().expect("a locker"))
     }

@@ -22,6 +22,7 @@ use crate::harness::plan::Plan;
 use crate::harness::processes::{Child, print_all, wait_for_start};
 use crate::harness::report::{Report, ratio, short};
 use crate::harness::rounds::{Contender, interleave, quantile};
+use crate::servers::server::cpu_of_process;
 
 const INSTANCES: usize = 8;
 const SPAN: Duration = Duration::from_secs(5);
@@ -60,7 +61,7 @@ impl Machine {
 
 struct Redis {
     url: String,
-    _process: tokio::process::Child,
+    process: tokio::process::Child,
 }
 
 impl Redis {
@@ -70,17 +71,22 @@ impl Redis {
         let mut command = Command::new(under[0]);
         command.args(&under[1..]).args(["redis-server", "--bind", "127.0.0.1", "--save", "", "--port"]);
         command.arg(port.to_string()).stdout(Stdio::null()).kill_on_drop(true);
-        let _process = command.spawn().expect("redis-server and valgrind have to be installed");
+        let process = command.spawn().expect("redis-server and valgrind have to be installed");
         eventually("Redis to listen", secs(60), async || TcpStream::connect(("127.0.0.1", port)).is_ok())
             .await;
         // On a younger server, a new store delays its first work.
         sleep(secs(3)).await;
-        Self { url: format!("redis://127.0.0.1:{port}/"), _process }
+        Self { url: format!("redis://127.0.0.1:{port}/"), process }
+    }
+
+    fn cpu(&self) -> Duration {
+        cpu_of_process(self.process.id().expect("a running server"))
     }
 }
 
-/// The share of requests that failed, and the median and p99 of the response time in ms.
-type Sample = [f64; 3];
+/// The share of requests that failed, the median and p99 of the response time in ms, and Redis's CPU time
+/// for each request in µs.
+type Sample = [f64; 4];
 
 async fn run(machine: Machine, redis: &Redis, lock: &Build, rate: u32) -> Sample {
     let under = machine.runs_clients_under();
@@ -89,8 +95,13 @@ async fn run(machine: Machine, redis: &Redis, lock: &Build, rate: u32) -> Sample
     let ports = ports.iter().map(|[port]| port.to_string()).collect::<Vec<_>>().join(",");
     let (span, load) = (SPAN.as_millis().to_string(), format!("{rate},{}", machine.keys(rate)));
     let mut clients = Child::start_under(under, &["random keys", &ports, &span, &load]).await;
+    let measure = async {
+        let before = redis.cpu();
+        let [refused, p50, p99] = clients.ask().await;
+        [refused, p50, p99, (redis.cpu() - before).div_duration_f64(SPAN * rate) * 1e6]
+    };
     if !matches!(machine, Machine::Busy | Machine::AfterHiccup) {
-        return clients.ask().await;
+        return measure.await;
     }
     // With a session of its own, the scheduler gives each loop as much time as all other processes together.
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
@@ -110,7 +121,7 @@ async fn run(machine: Machine, redis: &Redis, lock: &Build, rate: u32) -> Sample
         }
     };
     tokio::select! {
-        sample = clients.ask() => sample,
+        sample = measure => sample,
         sample = stutter => sample,
     }
 }
@@ -127,7 +138,7 @@ async fn highest_rate(machine: Machine, redis: &Redis, lock: &Build) -> f64 {
 }
 
 pub(crate) async fn measure(plan: &Plan, report: &mut Report) {
-    let (locks, mut rows) = (Build::all(&[Handwritten::NAME, Ours::NAME]), Vec::new());
+    let (locks, mut rows) = (Build::all(&[Handwritten::NAME, Ours::NAME, Ours::WITHOUT_QUEUE]), Vec::new());
     for (machine, load) in [(Machine::Busy, "busy machine"), (Machine::SlowRedis, "slow Redis")] {
         let redis = &Redis::start(machine).await;
         let mut contenders: Vec<_> = locks
@@ -159,16 +170,25 @@ async fn fixed_rates(locks: &[Build], plan: &Plan, report: &mut Report) {
             .collect();
         interleave(&mut contenders, plan.rounds(5)).await;
         for contender in &contenders {
-            let [refused, p50, p99] = [0, 1, 2].map(|index| contender.median(|sample| sample[index]));
-            let figures = [rate.into(), refused * 100.0, p50, p99].map(short);
+            let [refused, p50, p99, cpu] = [0, 1, 2, 3].map(|index| contender.median(|sample| sample[index]));
+            let figures = [rate.into(), refused * 100.0, p50, p99, cpu].map(short);
             rows.push([load, contender.name].map(str::to_owned).into_iter().chain(figures).collect());
         }
     }
-    let head = ["load", "lock", "requests per second", "refused, %", "p50, ms", "p99, ms"];
+    let head = [
+        "load",
+        "lock",
+        "requests per second",
+        "refused, %",
+        "p50, ms",
+        "p99, ms",
+        "CPU time of Redis per request, µs",
+    ];
     report.table("busy fixed", head.map(str::to_owned).into(), rows);
 }
 
-/// The process of the clients. `load` is the rate and the number of keys. Prints a [`Sample`].
+/// The process of the clients. `load` is the rate and the number of keys. Prints the first three numbers of a
+/// [`Sample`].
 pub(crate) async fn send(ports: &str, span: Duration, load: &str) {
     let ports: Vec<_> = ports.split(',').map(|port| port.parse().expect("a port")).collect();
     let (rate, keys) = load.split_once(',').expect("two numbers");

@@ -73,18 +73,21 @@ async fn commands_per_turn<P: Peer>(server: &Server, instances: &[P], prefix: &s
 async fn compare(server: &Server, plan: &Plan, instances: usize) -> Vec<Vec<String>> {
     let url = server.url();
     let ours = &join_all((0..instances).map(|_| Ours::new(server))).await;
+    let polling = &(0..instances).map(|_| Ours::without_queue(&url)).collect::<Vec<_>>();
     let handwritten = &join_all((0..instances).map(|_| Handwritten::without_delay(&url))).await;
     let rslock = &(0..instances).map(|_| Rslock::at(&url)).collect::<Vec<_>>();
     // Without a queue, unlucky tasks wait for seconds, so the run has to be longer than that.
     let turns = plan.samples(20);
     let mut contenders = [
         Contender::new(Ours::NAME, || run(ours, "hot", turns)),
+        Contender::new(Ours::WITHOUT_QUEUE, || run(polling, "polled", turns)),
         Contender::new(Handwritten::NAME, || run(handwritten, "hot", turns)),
         Contender::new(Rslock::NAME, || run(rslock, "hot", turns)),
     ];
     interleave(&mut contenders, plan.rounds(5)).await;
     let commands = [
         commands_per_turn(server, ours, "ours", turns).await,
+        commands_per_turn(server, polling, "ours", turns).await,
         commands_per_turn(server, handwritten, "handwritten", turns).await,
         commands_per_turn(server, rslock, "rslock", turns).await,
     ];

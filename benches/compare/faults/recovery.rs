@@ -65,7 +65,7 @@ impl Keys {
         match self {
             Self::Free => format!("/lock/{number}"),
             Self::Repeated(keys) => format!("/lock/{}", number % keys),
-            Self::Semaphores(keys) if lock == Ours::NAME => format!("/semaphore/{}", number % keys),
+            Self::Semaphores(keys) if lock.starts_with(Ours::NAME) => format!("/semaphore/{}", number % keys),
             // The other locks have no semaphore, so each request waits for a random place.
             Self::Semaphores(keys) => format!("/lock/{}-{}", number % keys, fastrand::u8(..PLACES.get())),
         }
@@ -81,7 +81,8 @@ struct Sample {
 }
 
 pub(crate) async fn measure(plan: &Plan, report: &mut Report) {
-    let (locks, mut rows) = (Build::all(&[Ours::NAME, Handwritten::NAME, Rslock::NAME]), Vec::new());
+    let (locks, mut rows) =
+        (Build::all(&[Ours::NAME, Ours::WITHOUT_QUEUE, Handwritten::NAME, Rslock::NAME]), Vec::new());
     for case in &CASES {
         let mut contenders: Vec<_> =
             locks.iter().map(|lock| Contender::new(lock.name, move || run(case, lock))).collect();
@@ -166,8 +167,10 @@ pub(crate) async fn serve(url: &str, lock: &str) {
     let handler = post(async || sleep(WORK).await);
     let route = "/lock/{name}";
     let app = match lock {
-        Ours::NAME => {
-            let locker = Locker::new(RedisStore::new(url).expect("a valid URL"), "ours:").expect("a locker");
+        Ours::NAME | Ours::WITHOUT_QUEUE => {
+            let store = RedisStore::new(url).expect("a valid URL");
+            let store = if lock == Ours::WITHOUT_QUEUE { store.without_queue() } else { store };
+            let locker = Locker::new(store, "ours:").expect("a locker");
             let layer = LockLayer::new(
                 locker,
                 RouteKey::new("{name}").expect("valid").typed::<String>("name").expect("valid"),

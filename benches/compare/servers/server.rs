@@ -151,7 +151,7 @@ impl Server {
 }
 
 /// CPU time of all threads of a process, to the nanosecond where the kernel reports it.
-fn cpu_of_process(pid: u32) -> Duration {
+pub(crate) fn cpu_of_process(pid: u32) -> Duration {
     let Ok(threads) = std::fs::read_dir(format!("/proc/{pid}/task")) else { return Duration::ZERO };
     let nanos = threads.filter_map(|thread| {
         let text = std::fs::read_to_string(thread.ok()?.path().join("schedstat")).ok()?;

@@ -108,3 +108,15 @@ async fn out_of_range_duration_option_fails_with_a_readable_message() {
         assert!(error.contains(words) && !error.contains("ConfigError"), "{error}");
     }
 }
+
+#[tokio::test]
+async fn orders_without_the_queue_answers_409_and_200_without_naming_a_queue() {
+    let redis = RedisServer::start().await;
+    let orders = Orders::on(&redis).env("LOCK_WITHOUT_QUEUE", "yes").start().await;
+    redis.rival_takes("orders:order:42").await;
+    let monitor = redis.monitor().await;
+    assert_eq!(orders.ship("42", 0).await.status, StatusCode::CONFLICT);
+    orders.ship("43", 0).await.shipped();
+    monitor.catch_up(&redis).await;
+    assert_eq!(monitor.naming("orders:queue:"), []);
+}

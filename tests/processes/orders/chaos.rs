@@ -62,16 +62,17 @@ enum Fault {
 struct Instance {
     proxy: Proxy,
     url: String,
+    has_queue: bool,
     orders: RunningOrders,
     load: Option<Load>,
 }
 
 impl Instance {
-    async fn start(redis: &RedisServer, url: fn(&str) -> String) -> Self {
+    async fn start(redis: &RedisServer, url: fn(&str) -> String, has_queue: bool) -> Self {
         let proxy = Proxy::to(redis.addr()).await;
         let url = url(&proxy.url());
-        let orders = serve(&url).await;
-        Self { proxy, url, orders, load: None }
+        let orders = serve(&url, has_queue).await;
+        Self { proxy, url, has_queue, orders, load: None }
     }
 
     fn start_load(&mut self) {
@@ -94,8 +95,9 @@ impl Instance {
     }
 }
 
-async fn serve(url: &str) -> RunningOrders {
-    Orders::trusting(url).ttl("600ms").max_wait("1s").stop_on_disconnect().start().await
+async fn serve(url: &str, has_queue: bool) -> RunningOrders {
+    let orders = Orders::trusting(url).env("LOCK_WITHOUT_QUEUE", &(!has_queue).to_string());
+    orders.ttl("600ms").max_wait("1s").stop_on_disconnect().start().await
 }
 
 /// Clients that send requests and reset their connections soon after.
@@ -137,7 +139,7 @@ impl Chaos {
                 instance.orders.kill();
                 instance.orders.log().to_end().await;
                 instance.stop_load(&mut self.history).await;
-                instance.orders = serve(&instance.url).await;
+                instance.orders = serve(&instance.url, instance.has_queue).await;
                 instance.start_load();
             }
             Fault::PauseProcess => {
@@ -226,16 +228,22 @@ fn say(line: &str) {
 #[tokio::test]
 #[ignore = "needs an idle machine: ./tests/run.sh chaos"]
 async fn random_faults_cause_no_overlapping_holders_and_no_leaked_lock() {
-    run(str::to_owned).await;
+    run(str::to_owned, [true; INSTANCES]).await;
 }
 
 #[tokio::test]
 #[ignore = "needs an idle machine: ./tests/run.sh chaos"]
 async fn random_faults_cause_no_overlapping_holders_and_no_leaked_lock_with_tls() {
-    run(with_tls).await;
+    run(with_tls, [true; INSTANCES]).await;
 }
 
-async fn run(url: fn(&str) -> String) {
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh chaos"]
+async fn random_faults_cause_no_overlapping_holders_and_no_leaked_lock_if_only_one_process_queues() {
+    run(str::to_owned, [false, false, true]).await;
+}
+
+async fn run(url: fn(&str) -> String, have_queues: [bool; INSTANCES]) {
     // Each keeps all cores busy, and compares latencies.
     static ALONE: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
     let _alone = ALONE.lock().await;
@@ -244,8 +252,8 @@ async fn run(url: fn(&str) -> String) {
     say(&format!("CHAOS_SEED={seed} for {time:?}"));
     let redis = RedisServer::start().await;
     let mut instances = Vec::new();
-    for _ in 0..INSTANCES {
-        instances.push(Instance::start(&redis, url).await);
+    for has_queue in have_queues {
+        instances.push(Instance::start(&redis, url, has_queue).await);
     }
     let random = fastrand::Rng::with_seed(seed);
     let mut chaos = Chaos { redis, instances, random, history: History::default(), done: BTreeMap::new() };

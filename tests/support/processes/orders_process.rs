@@ -134,6 +134,7 @@ impl Orders {
             "MAX_HOLD",
             "PREFIX",
             "INSPECT",
+            "WITHOUT_QUEUE",
         ] {
             command.env_remove(format!("LOCK_{name}"));
         }

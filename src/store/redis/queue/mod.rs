@@ -7,11 +7,14 @@
 //! Occasionally, a release leaves the lock free for a moment instead, so that clients that do not
 //! use the queue are not starved.
 //!
-//! **Mutual exclusion never depends on the queue.** Even with an offer, a waiter starts work only
-//! after its own acquire attempt succeeds. If Redis or a proxy rejects a queue script, the store
-//! falls back to the *plain* script, which performs the same operation without the queue. The
-//! store does the same during an [`overload`] or a stall. The waiters of a [slow](slowness) process poll
-//! before they join the queue.
+//! **An offer alone starts no work:** the waiter's own attempt must succeed first, so a lost or outdated
+//! entry costs only the order. The queue's scripts write the lock's key, though, so exclusion depends on
+//! them as much as on the other scripts.
+//!
+//! If Redis or a proxy rejects a queue script, the store falls back to the *plain* script, which performs
+//! the same operation without the queue. The store does the same during an [`overload`] or a stall, and
+//! always if the user has [turned the queue off](super::RedisStore::without_queue). The waiters of a
+//! [slow](slowness) process poll before they join the queue.
 
 mod overload;
 mod slowness;
@@ -52,6 +55,8 @@ const BUCKETS: usize = 1024;
 /// What a store has learned about the queues in Redis: whether the server accepts the queue
 /// scripts, and which keys other processes compete for.
 pub(super) struct Queue {
+    /// Whether the user has chosen a store without a queue. All its waiters poll.
+    is_off: bool,
     scripts: Capability,
     /// The [`Moment`] until which the queue scripts are not sent, because one failed. Zero if they
     /// are not avoided.
@@ -90,6 +95,7 @@ pub(super) struct Refused {
 impl Default for Queue {
     fn default() -> Self {
         Self {
+            is_off: false,
             scripts: Capability::default(),
             avoided_until: 0.into(),
             overload: Overload::default(),
@@ -108,10 +114,14 @@ fn second(now: Moment) -> u32 {
 }
 
 impl Queue {
-    /// Whether Redis accepts the queue scripts, as far as the store knows.
+    pub(super) fn off() -> Self {
+        Self { is_off: true, ..Self::default() }
+    }
+
+    /// Whether the user wants the queue, and Redis accepts its scripts as far as the store knows.
     fn is_used(&self) -> bool {
         let until = self.avoided_until.load(Ordering::Relaxed);
-        until == 0 || Clock::system().now() >= Moment(until)
+        !self.is_off && (until == 0 || Clock::system().now() >= Moment(until))
     }
 
     /// Returns the parameters for a release through the queue, or `None` if the release must use
@@ -135,12 +145,23 @@ impl Queue {
         }
     }
 
-    /// Whether the attempt is only a poll, because this process is slow.
+    /// Whether the attempt is only a poll, because the queue is off or this process is slow. A token that may
+    /// already be in the store needs a script instead, which sets the whole TTL.
     pub(super) fn polls(&self, attempt: &Attempt<'_>, now: Moment) -> bool {
-        attempt.waiter.is_some_and(|waiter| self.slowness.polls(waiter, now))
+        let waiter = attempt.waiter.filter(|waiter| waiter.is_unknown_to_store);
+        waiter.is_some_and(|waiter| self.is_off || self.slowness.polls(waiter, now))
     }
 
+    /// Why a waiter's attempt was only a poll.
+    pub(super) fn cause_of_poll(&self) -> Suspension {
+        if self.is_off { Suspension::Off } else { Suspension::SlowProcess }
+    }
+
+    /// Why a waiter's script did not use the queue, unless the server rejects its scripts.
     pub(super) fn suspension(&self) -> Option<Suspension> {
+        if self.is_off {
+            return Some(Suspension::Off);
+        }
         let is_confirmed = || self.overload.is_confirmed(Clock::system().now());
         self.is_suspended().then(|| if is_confirmed() { Suspension::Overload } else { Suspension::Stall })
     }
@@ -205,7 +226,8 @@ impl Queue {
     /// Records that a waiter's attempt found its key held: the key counts as contended, and `took`
     /// becomes the estimate of a round trip.
     pub(super) fn note_held(&self, attempt: &Attempt<'_>, reply: &Reply, took: Duration) {
-        let Some(waiter) = attempt.waiter else { return };
+        // Without a queue, there is no offer to time, and no order to suspend.
+        let Some(waiter) = attempt.waiter.filter(|_| !self.is_off) else { return };
         self.note_contention(attempt.key);
         let network = reply.link.server.latency.fastest();
         self.overload.note_refusal(

@@ -70,7 +70,7 @@ impl Slowness {
     pub(super) fn polls(&self, waiter: &QueueEntry, now: Moment) -> bool {
         let is_slow = now < Moment(self.slow_until.load(Ordering::Relaxed));
         let has_time = waiter.waited < POLL_FOR && waiter.left >= POLL_FOR;
-        is_slow && has_time && waiter.is_unknown_to_store && !waiter.holds_a_lock
+        is_slow && has_time && !waiter.holds_a_lock
     }
 }
 
@@ -124,13 +124,13 @@ mod tests {
     }
 
     #[test]
-    fn waiter_of_a_slow_process_queues_after_250_ms_before_its_last_250_ms_or_with_a_known_token() {
+    fn waiter_of_a_slow_process_queues_after_250_ms_before_its_last_250_ms_or_under_a_lock() {
         let slowness = after(0, &[(1000, 16), (1100, 16)]);
         for (waiter, polls) in [
             (QueueEntry { waited: ms(249), left: ms(250), ..NEW }, true),
             (QueueEntry { waited: ms(250), ..NEW }, false),
             (QueueEntry { left: ms(249), ..NEW }, false),
-            (QueueEntry { is_unknown_to_store: false, ..NEW }, false),
+            (QueueEntry { holds_a_lock: true, ..NEW }, false),
         ] {
             assert_eq!(slowness.polls(&waiter, at(1100)), polls, "{waiter:?}");
         }

@@ -8,7 +8,6 @@ use super::RedisStore;
 use crate::clock::Clock;
 use crate::key::LockKey;
 use crate::log;
-use crate::store::queue::Suspension;
 use crate::store::redis::cleanup::note_if_unanswered;
 use crate::store::redis::commands::{self, Set};
 use crate::store::redis::connection::link::Reply;
@@ -47,7 +46,7 @@ impl RedisStore {
         match note_if_unanswered(&attempt, &reply, reply.set(attempt.token))? {
             Set::Decided(Acquire::Held(mut holder)) if is_poll => {
                 self.queue.note_held(&attempt, &reply, took);
-                holder.suspension = Some(Suspension::SlowProcess);
+                holder.suspension = Some(self.queue.cause_of_poll());
                 Ok(Acquire::Held(holder))
             }
             Set::Decided(acquire) => Ok(acquire),

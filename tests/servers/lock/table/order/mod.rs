@@ -8,3 +8,4 @@ mod slow_process;
 mod stall;
 mod time_of_arrival;
 mod under_faults;
+mod without_queue;
