@@ -73,21 +73,15 @@ impl Locker {
     /// A later request can also run first in these cases:
     ///
     /// - Handlers take less than 10 ms, or several semaphore permits become free together.
-    /// - The earlier request's process is *slow*, and that request has waited for under 250 ms. A process is
-    ///   slow for 2 s after the second of two delays within 2 s. A delay is a reply of Redis that took 15 ms
-    ///   more than 1.5 times the network's latency, or that the process read as late.
-    /// - The earlier request's process takes over 50 ms to accept its turn, or has not polled that request for
-    ///   over a second.
+    /// - The earlier request's process does not run when its turn comes, or no longer polls that request.
     /// - The requests are waiting for a cache fill.
     /// - Redis loses or refuses the [queue](crate::guide::operations#what-is-stored), or more than 64
     ///   processes wait.
-    /// - Redis is [overloaded](crate::guide::operations#load-and-overload), or was in the last 2 s. If many
-    ///   keys have waiters, a network that suddenly becomes slower counts as an overload for up to 8 s.
-    ///   Tens of milliseconds of jitter can count as an overload at any time, even at a few hundred
-    ///   requests a second. So do slow replies to a process whose waiters for four keys have waited for half
-    ///   of their `max_wait`, and for at least 250 ms.
-    /// - Attempts on many keys have timed out, as in a stall, and no later attempt has got a reply in
-    ///   about the usual time.
+    /// - Redis, the network or a process is [slow or overloaded](crate::guide::operations#load-and-overload).
+    ///   Tens of milliseconds of jitter can be enough. The order returns within seconds after that has ended.
+    /// - The store is one [without a queue](crate::RedisStore::without_queue).
+    ///
+    /// None of these cases lets two holders overlap. If the order matters, enforce it in the database.
     ///
     /// # Rare cases
     ///
@@ -101,7 +95,7 @@ impl Locker {
     ///   the requirement`. Add `#![recursion_limit = "256"]` to your crate.
     /// - If a waiting call is no longer polled, any lock that it acquired is released after 1 s plus at most
     ///   one `command_timeout`. When polling resumes, the call continues at its position among the waiters.
-    ///   After the fourth such stall, it fails with a timeout.
+    ///   The fourth time, it fails with a timeout.
     /// - A `current_thread` runtime runs only inside `block_on`. If the caller has left, or the work is that
     ///   of `spawn_with_lock`, the lock is not renewed while that runtime is not polled, or while another task
     ///   blocks it. The lock then expires within one TTL, and `work` is cut. This does not apply inside a
