@@ -239,8 +239,8 @@ impl Locker {
         let (lock, _turn) = loop {
             // Only a fill that is known to run extends the wait, so a store that fails ends it as usual.
             let (end, known_until) = (began + longest_wait, caller.next_look().unwrap_or(began).max(began));
-            let give_up = end.min(known_until + max_wait);
-            if self.now() >= give_up {
+            let give_up_at = end.min(known_until + max_wait);
+            if self.now() >= give_up_at {
                 // One more attempt either acquires the lock or returns an error that identifies the holder.
                 let is_last = self.now() >= end;
                 let options = self.waiting(Duration::ZERO);
@@ -259,14 +259,14 @@ impl Locker {
                 }
             }
             let mut filled = Filled::Perhaps;
-            match self.wait_until(give_up, caller.wait(self, has_waited)).await? {
+            match self.wait_until(give_up_at, caller.wait(self, has_waited)).await? {
                 Some(Woken::Filled(announced)) => filled = announced,
                 Some(woken) => {
                     // Normally only one caller per process tries the lock: the one that has the turn.
                     // A store outage wakes the others too. They try out of turn, so that each
                     // of them fails immediately with the store's error.
                     let turn = if let Woken::Turn(turn) = woken { Some(turn) } else { None };
-                    let options = self.skipping(give_up.since(self.now()));
+                    let options = self.skipping(give_up_at.since(self.now()));
                     match self.run_acquisition(key, options).await {
                         Err(AcquireError::Contended(holder) | AcquireError::LimitReached(holder)) => {
                             long_wait.note(self.metrics(), key, || Some(holder));
@@ -276,7 +276,7 @@ impl Locker {
                         lock => break (lock?, turn),
                     }
                     caller.saw_fill(self.now());
-                    let until = turn.as_ref().map_or(give_up, |turn| turn.expires.min(give_up));
+                    let until = turn.as_ref().map_or(give_up_at, |turn| turn.expires.min(give_up_at));
                     match self.wait_until(until, self.until_vacant(key, POLL_INTERVAL)).await? {
                         Some(()) => caller.announce(Filled::Perhaps),
                         // Callers in this process take turns waiting for the lock's release, and
@@ -286,7 +286,7 @@ impl Locker {
                         None => {}
                     }
                 }
-                None if give_up < end => continue,
+                None if give_up_at < end => continue,
                 None => {}
             }
             match look_up().await {
@@ -339,18 +339,18 @@ impl Locker {
         }
     }
 
-    /// Awaits `event`. Returns `None` if the `give_up` deadline passes first, or an error if the
+    /// Awaits `event`. Returns `None` if the `give_up_at` deadline passes first, or an error if the
     /// locker is shutting down.
     async fn wait_until<F: Future>(
         &self,
-        give_up: Moment,
+        give_up_at: Moment,
         event: F,
     ) -> Result<Option<F::Output>, AcquireError> {
         let _waiting = self.metrics().waiting_for_fill();
         tokio::select! {
             biased;
             () = self.until_refused() => Err(AcquireError::ShuttingDown),
-            () = sleep(give_up.since(self.now())) => Ok(None),
+            () = sleep(give_up_at.since(self.now())) => Ok(None),
             output = event => Ok(Some(output)),
         }
     }

@@ -11,8 +11,8 @@ use crate::error::LostReason;
 use crate::lock::Work;
 
 thread_local! {
-    /// Whether an inner lock layer has already dealt with the handler being dropped. Outer layers
-    /// check this flag, so that one cancellation is not counted twice.
+    /// Whether an inner lock layer has already counted or detached the handler that is being
+    /// dropped. Outer layers check this flag, so that one cancellation is not counted twice.
     ///
     /// Nested layers are dropped together on one thread, so a thread-local is enough. A request
     /// extension would cost every request an allocation.
@@ -44,10 +44,14 @@ impl<F> Drop for Cancellable<'_, F> {
     fn drop(&mut self) {
         let Some(handler) = self.handler.take_if(|handler| handler.get().is_some()) else { return };
         let RequestLocks { locks, scope, is_own, is_nested, .. } = self.locks;
-        // A lock that this layer only shares belongs to an outer handler, whose client may still wait.
+        // Tell inner layers that the client has left, so that they acquire no further lock. A lock
+        // that this layer only shares is not marked: it belongs to an outer handler, which may have
+        // dropped this inner request while its own client still waits.
         if let Some(lock) = locks.first().filter(|_| *is_own) {
             lock.hold().client_left();
         }
+        // Dropping the handler also drops any inner layer, which then sets the flag. Afterwards, set the
+        // flag for an outer layer if there is one, and otherwise restore its earlier value.
         let was_settled = IS_SETTLED.replace(false);
         drop(handler);
         let is_settled = IS_SETTLED.replace(was_settled || *is_nested);

@@ -11,8 +11,9 @@ use super::locks::locks_of;
 use crate::http::rejection::Rejection;
 use crate::lock::Scope;
 
-/// The scope of an outer layer's handler that runs without a lock, because the store is down. Such a
-/// layer has no lock on which to note a disconnect.
+/// The scope of an outer layer's handler that runs without a lock, because the store is down. Inner
+/// layers normally learn of a disconnect from a flag on an outer lock. Without such a lock, they
+/// check whether this scope is detached.
 #[derive(Clone)]
 pub(super) struct UnguardedHandler(pub(super) Arc<Scope>);
 

@@ -22,9 +22,10 @@ pub(super) struct Frames<B> {
     /// Do not make the hint exact, even if reading ahead reveals the length. The server would use
     /// that length instead of the `content-length` header, and would omit trailers over HTTP/1.
     pub(super) size: SizeHint,
-    /// A copy of [`Source::unread`], which outlasts the inner body.
+    /// A copy of [`Source::unread`]. It is still needed after the inner body has been dropped.
     pub(super) unread: Option<u64>,
-    /// Ends [`TIME_TO_END`]. Set once the last frame has had to wait.
+    /// The timer for [`TIME_TO_END`]. It starts if the body has yielded its last byte, but does not
+    /// end immediately.
     time_to_end: Option<Pin<Box<Sleep>>>,
     /// Frames that were read and not returned yet.
     pub(super) ahead: [Option<Result<Frame<Bytes>, BoxError>>; 2],

@@ -54,8 +54,9 @@ pub(super) async fn until_ready<S: Service<Request<B>>, B>(
             Poll::Pending => ready,
         }
     });
-    // Stop on a disconnect only if this layer acquired a lock itself. A layer that only reuses
-    // outer locks is part of the outer handler's work, which `RunToEnd` must let finish.
+    // Only an inner layer can learn of a disconnect here, because the server simply drops the
+    // outermost one. Such a layer stops only if it has acquired a lock itself. If it only reuses
+    // outer locks, it is part of the outer handler's work, which `RunToEnd` must let finish.
     let is_inner = locks.is_nested || head.extensions.get::<UnguardedHandler>().is_some();
     let client = (locks.is_own && is_inner).then_some(&head.extensions);
     while_connected(client, ready).await?

@@ -13,7 +13,8 @@ use super::locks::only_watch;
 use super::writes::Writes;
 use crate::lock::{Scope, Work, WorkKind, current_work};
 
-/// The future of the inner service. It reads the response itself, because no client may be left to.
+/// Wraps the future of the inner service, and checks its result for a reported timeout. The check
+/// is part of the work, so that it also runs for a detached handler, whose response no layer sees.
 pub(super) struct Running<F> {
     /// Boxed, so that a large handler does not enlarge the request's future.
     handler: Pin<Box<F>>,

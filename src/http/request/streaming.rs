@@ -22,9 +22,10 @@ use super::writes::is_grpc_timeout;
 use crate::http::data_length;
 use crate::lock::{Effect, Work, WorkKind, current_work};
 
-/// How long a body that may write gets to end after the last byte of an HTTP/1 response, as for the read
-/// that finds the end of a file. A stream can also stay open after its last byte, so the body then counts
-/// as ended.
+/// How long a body that may write gets to end after it has yielded the last byte of an HTTP/1
+/// response. It may need a last step, such as the read that finds the end of a file. A body can
+/// also stay open forever after that byte, so after this time it counts as ended, and its locks are
+/// released.
 pub(super) const TIME_TO_END: Duration = Duration::from_millis(100);
 
 pub(super) struct Streaming<B> {
@@ -88,9 +89,10 @@ impl<B: Body<Data = Bytes>> Source<B> {
     }
 }
 
+/// Reads a body of known length to its end after its client has left, and discards the frames.
 fn finish<B: Body<Data = Bytes> + Send + 'static>(mut stream: Work<Source<B>>) -> BoxFuture<'static, ()> {
     Box::pin(async move {
-        // A body that stalls would keep its locks until `max_hold`.
+        // Without this limit, a body that hangs would keep its locks until `max_hold`.
         let limit = stream.scope().settings().ttl();
         let discard = async {
             while !stream.get().is_some_and(Source::is_past_last_byte) {

@@ -23,29 +23,36 @@ impl Writes {
         Self { is_safe: method.is_safe(), on_disconnect }
     }
 
-    /// A handler is protected even with a safe method, because some `GET` handlers write.
+    /// Whether the handler may write. The method does not matter here, because some `GET` handlers
+    /// write, and letting them run to their end costs little.
     pub(super) fn in_handler(self) -> Effect {
         if self.on_disconnect == OnDisconnect::Stop { Effect::Harmless } else { Effect::MayWrite }
     }
 
-    /// The handler can choose another [`OnDisconnect`] for the body of its response.
+    /// Whether the response's body may write. The handler can override the layer's [`OnDisconnect`]
+    /// for that body, by putting another one into the response's extensions.
     pub(super) fn in_body_of<B>(self, response: &Response<B>) -> Effect {
         Self { on_disconnect: response.extensions().get().copied().unwrap_or(self.on_disconnect), ..self }
             .declared()
     }
 
-    /// Whether a timeout in the trailers of a body with this effect may have dropped a write. The body's
-    /// own `Stop` does not rule that out, because a task that writes may feed it.
+    /// Whether a gRPC timeout in the body's trailers leaves the locks to expire. `of_body` is the
+    /// body's effect.
+    ///
+    /// A body with `OnDisconnect::Stop` writes nothing itself, but a task that writes may feed it,
+    /// and report its timeout through it. The trailers are therefore ignored only if the method or
+    /// the layer rules out a write too.
     pub(super) fn heed_trailers(self, of_body: Effect) -> bool {
         of_body == Effect::MayWrite || self.declared() == Effect::MayWrite
     }
 
+    /// Whether the request may write, by its method and its layer.
     fn declared(self) -> Effect {
         if self.is_safe { Effect::Harmless } else { self.in_handler() }
     }
 
-    /// Whether a timeout inside the lock may have dropped a write. The crate's own rejections come before any
-    /// work.
+    /// Whether `result` reports a timeout that may have dropped a write. A rejection by an inner
+    /// lock layer does not count, even with the status 408, because its handler never started.
     pub(super) fn are_cut_by<B, E: 'static>(self, result: &Result<Response<B>, E>) -> bool {
         let is_timeout = || match result {
             Ok(response) => {

@@ -117,10 +117,10 @@ pub(super) async fn came_during_wait(
 async fn read(locker: &Locker, key: &LockKey) -> Result<Option<Holder>, AcquireError> {
     let settings = locker.settings();
     // After `TTL`, the success would have expired, and the call would repeat the work.
-    let give_up = locker.now() + settings.max_wait().max(settings.ttl()).min(TTL);
+    let give_up_at = locker.now() + settings.max_wait().max(settings.ttl()).min(TTL);
     loop {
         match locker.read(key).await {
-            Err(error) if error.is_transient() && locker.now() < give_up => {}
+            Err(error) if error.is_transient() && locker.now() < give_up_at => {}
             result => return result.map_err(AcquireError::Store),
         }
         tokio::select! {

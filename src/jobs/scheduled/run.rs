@@ -2,7 +2,7 @@
 //! record, runs the work, and stores the result.
 //!
 //! While the job prepares a run or stores its result, it keeps its locks in [`ProvisionalLocks`].
-//! If the job's tokio runtime stalls during those steps, the background task releases the locks, so
+//! If the job's tokio runtime is blocked during those steps, the background task releases the locks, so
 //! that other instances can take over.
 
 use std::ops::ControlFlow::{self, Break, Continue};
@@ -295,7 +295,7 @@ impl Job {
                 }
             }
         };
-        // If the runtime stalls, the background task releases the locks.
+        // If the runtime is blocked, the background task releases the locks.
         let _ = locks.while_polled(finish).await;
     }
 }

@@ -69,7 +69,7 @@ pub(crate) enum Filled {
 /// the next caller when it is dropped or expires.
 ///
 /// The turn only reduces load: the distributed lock is what prevents duplicate computation. A
-/// mutex with a timeout would not work here, because if its owner stalled, all callers would time
+/// mutex with a timeout would not work here, because if its owner went unpolled, all callers would time
 /// out together and hit the store simultaneously.
 pub(crate) struct FillTurn<'a> {
     flight: &'a Flight,

@@ -42,7 +42,7 @@ struct State {
     undo: Option<Undo>,
 }
 
-/// A callback that rolls back a stalled call's writes to the store, just before the background task
+/// A callback that rolls back an unpolled call's writes to the store, just before the background task
 /// releases the call's locks. The argument is the store to send the rollback to.
 type Undo = Box<dyn FnOnce(Arc<dyn MeteredStore>) -> BoxFuture<'static, ()> + Send>;
 
@@ -120,7 +120,7 @@ impl ProvisionalLocks {
         indexes.into_iter().filter_map(|index| state.locks[index].take()).collect()
     }
 
-    /// Awaits the future `part`, recording the time of each poll. If polling stalls for so long
+    /// Awaits the future `part`, recording the time of each poll. If polling stops for so long
     /// that the background task releases the locks, the next poll drops `part` and returns an
     /// error.
     pub(crate) async fn while_polled<F: Future>(&self, part: F) -> Result<F::Output, Interruption> {

@@ -38,8 +38,8 @@ pub(crate) fn is_detached() -> bool {
     with_current(|scope| scope.with_callers().any(Scope::is_detached))
 }
 
-/// Marks the locks of the running work, which is about to return, but has dropped a part of itself at a
-/// timeout.
+/// Leaves the locks of the running work to expire, because its result reports a timeout. The work
+/// itself ends normally, but its timeout has dropped a step whose write may still be in flight.
 #[cold]
 pub(crate) fn timed_out() {
     with_current(|scope| scope.all_holds().for_each(|hold| hold.mark_cut(Cause::TimedOut)));

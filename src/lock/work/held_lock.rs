@@ -26,6 +26,7 @@ use crate::lock::settings::LockSettings;
 /// [`run`](Self::run). [`serve_until`](crate::Locker::serve_until) waits for such a task.
 pub struct HeldLock {
     pub(super) lock: Reference,
+    /// Whether a clone of this handle gets a counted reference, and so keeps the lock.
     are_clones_kept: bool,
 }
 
@@ -59,7 +60,9 @@ impl HeldLock {
         Self { lock: Reference::of_handle(hold), are_clones_kept: true }
     }
 
-    /// Returns a handle that only watches, but whose clones keep the lock.
+    /// Returns a handle that does not keep the lock itself, but whose clones do. A scheduled job's
+    /// `Run` has such a handle: a task that only awaits the shutdown through its `Run` must not
+    /// block the job's retries, but one that clones the `HeldLock` wants to keep the lock.
     pub(crate) fn lending(hold: &Arc<Hold>) -> Self {
         Self { lock: Reference::uncounted(hold), are_clones_kept: true }
     }

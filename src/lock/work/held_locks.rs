@@ -30,9 +30,9 @@ pub struct HeldLocks(Handles);
 
 #[derive(Clone, Debug)]
 enum Handles {
-    /// The usual request needs no list.
+    /// Most requests have one lock, which is stored without an allocation.
     One(HeldLock),
-    /// The slice has the first `listed` handles. The others are those of outer layers.
+    /// The application sees the first `listed` handles. The rest keep the locks of outer layers.
     Many { all: Arc<[HeldLock]>, listed: usize },
 }
 
@@ -48,7 +48,7 @@ impl HeldLocks {
         })
     }
 
-    /// Returns handles of the same locks that only watch.
+    /// Returns handles for the same locks, but these handles do not keep them.
     pub(crate) fn watch(&self) -> Self {
         Self(Handles::Many {
             all: self.with_outer().iter().map(HeldLock::watch).collect(),

@@ -15,14 +15,18 @@ use crate::telemetry::Event;
 const SHORTEST_GRACE: Duration = Duration::from_secs(30);
 
 impl Scope {
-    /// Starts the limits of the work's own locks, which it has just acquired.
+    /// Starts the limits of all the work's own locks. Call this when the work has just acquired
+    /// them.
     pub(crate) fn begin(self) -> Arc<Self> {
         self.begin_limits(self.holds.iter());
         Arc::new(self)
     }
 
-    /// Starts the default limit of the `acquired` locks. A chosen `max_hold` is already running, and
-    /// extends the default limits of the callers instead.
+    /// Starts the default limit of the `acquired` locks.
+    ///
+    /// If the user has chosen a `max_hold`, the lease is already counting that down. Such a lock
+    /// instead extends the default limits of the work around it, which must not cut what the user
+    /// has allowed.
     pub(crate) fn begin_limits<'a>(&self, acquired: impl Iterator<Item = &'a Arc<Hold>>) {
         let settings = &self.context.settings;
         for hold in acquired {
@@ -34,7 +38,8 @@ impl Scope {
         }
     }
 
-    /// Whether the work gets only a short time after its call was dropped.
+    /// Whether the work gets only the grace after its call was dropped. That is so if it blocks
+    /// other callers, and the user has chosen neither a `max_hold` nor `OnLost::Notify`.
     fn has_grace(&self) -> bool {
         let blocks_others = match self.kind.rules().after_drop {
             AfterDrop::SameLimit => false,
@@ -46,8 +51,10 @@ impl Scope {
     }
 }
 
-/// Limits the locks of work whose call was dropped, until this value is dropped with that work. A handle
-/// that the work has moved into a task then has the usual limit again.
+/// Applies the grace to the locks of work whose call was dropped.
+///
+/// The work owns this value, so the grace ends with the work. If the work has moved a handle into
+/// another task, that task keeps the lock under the usual limit again.
 pub(super) struct Grace(Arc<Scope>);
 
 impl Grace {

@@ -43,36 +43,48 @@ pub(crate) use self::rules::{Effect, WorkKind};
 pub(crate) use self::scope::Scope;
 use crate::error::{LockError, LostReason};
 
-/// Builds the task of detached work. This is a function pointer, because a destructor cannot ask for
-/// `T: Send + 'static`.
+/// Builds the future in which detached work runs to its end. Only `Send + 'static` work can move to
+/// a task, but `Drop` cannot require that of `T`. The code that knows `T` therefore stores this
+/// function pointer in the [`Work`].
 pub(crate) type Finish<T> = fn(Work<T>) -> BoxFuture<'static, ()>;
 
-/// A future or a response body that runs under locks. Drop it before the references to those locks.
+/// A future or a response body that runs under locks.
+///
+/// Drop it before the references to those locks. Its destructor decides whether the locks are kept
+/// or left to expire, and that comes too late if their release has begun.
 pub(crate) struct Work<T> {
-    /// `None` once the work has ended, and while it is being polled, so that a panic ends it.
+    /// The future or body. `None` once the work has ended. It is also taken out during each poll,
+    /// so that a panic drops it and the work counts as ended, which frees its locks.
     inner: Option<T>,
     scope: Arc<Scope>,
     effect: Effect,
     if_dropped: IfDropped,
     finish: Option<Finish<T>>,
-    /// Wakes the work at a loss. Set once the work has [begun](Self::begin).
+    /// Wakes the work if one of its locks is lost. `None` until the work has [begun](Self::begin),
+    /// and after it has ended.
     loss: Option<LossSignal>,
     task: Option<Box<OwnTask>>,
 }
 
-/// What work in a task of its own owns instead of its caller.
+/// The state of work that runs in a task of its own, and so has no caller that keeps its locks.
 struct OwnTask {
+    /// The short limit that some work gets after its call was dropped.
     grace: Option<Grace>,
+    /// One reference to each lock of the work's scope.
     locks: Locks,
     /// Counts detached work towards `MAX_DETACHED`.
     _counted: Option<TaskTrackerToken>,
+    /// Makes a drain wait for the work, if no held lock does that.
     _delays_drain: Option<TaskTrackerToken>,
+    /// Set on a `current_thread` runtime, which may never poll the task again.
     one_thread: Option<Arc<OneThread>>,
 }
 
 impl OwnTask {
     fn new(scope: &Scope, runtime: &Handle) -> Self {
-        // A drain waits for held locks, but some work can outlive its locks, or has none.
+        // A drain waits until all locks are released or lost, which normally covers their work.
+        // Work that continues after a loss (`OnLost::Notify`), or that has no lock, must delay the
+        // drain itself.
         let outlives_locks = !scope.all_holds().any(|hold| hold.stops_on_loss());
         Self {
             grace: None,
@@ -85,12 +97,14 @@ impl OwnTask {
 }
 
 impl<T> Work<T> {
-    /// Creates work of the kind of its scope.
+    /// Creates work that follows the rules of its scope's kind.
     pub(crate) fn new(scope: Arc<Scope>, inner: T) -> Self {
         Self::declared(scope.kind, scope, Effect::MayWrite, inner)
     }
 
-    /// Creates work whose caller knows whether it may write. Its `kind` can differ from that of its scope.
+    /// Creates work that its caller can declare harmless, as the layer does for a `GET` response.
+    /// `kind` can differ from the scope's kind, because a response body shares the scope of its
+    /// handler.
     pub(crate) fn declared(kind: WorkKind, scope: Arc<Scope>, effect: Effect, inner: T) -> Self {
         let rules = kind.rules();
         let effect = if effect == Effect::Harmless { effect } else { rules.effect };
@@ -102,7 +116,8 @@ impl<T> Work<T> {
         Self { inner: Some(inner), scope, effect, if_dropped, finish: None, loss: None, task: None }
     }
 
-    /// Provides the task in which the work runs to its end, if its rules say so. Without one, it is cut.
+    /// Lets the work move to a task if its caller leaves and its rules say that it runs to its end.
+    /// Without this call, such work is cut.
     pub(crate) fn or_finish(mut self, finish: Finish<T>) -> Self {
         self.finish = Some(finish);
         self
@@ -145,14 +160,20 @@ impl<T> Work<T> {
         // Register before the check. In the other order, a loss between the two would wake no task.
         self.begin().register(cx);
         self.stop_if_lost()?;
-        // After a term, the leader's lock or the drain limits the work that the leader has left.
+        // A call that a leader has dropped gets only the grace. Once the leader has returned,
+        // another limit replaces that one: `jobs/leader.rs` gives the leader's lock one more TTL,
+        // and during a shutdown, the call may run until the drain's timeout.
         if let Some(task) = self.task.as_mut().filter(|_| self.scope.outlasts_term()) {
             task.grace = None;
         }
         Poll::Pending
     }
 
-    /// While a caller polls the work, the work around it watches the enclosing locks.
+    /// Cuts the work and fails if it must not continue.
+    ///
+    /// Work in a task of its own checks every lock of its scope. Work that its caller still polls
+    /// checks only its own locks, because the enclosing work checks the others before it polls this
+    /// one.
     fn stop_if_lost(&mut self) -> Result<(), LostReason> {
         let cause = match self.task {
             Some(_) => self.scope.stopped_by(),
@@ -163,8 +184,8 @@ impl<T> Work<T> {
         Err(if let Cause::Lost(reason) = cause { reason } else { LostReason::Released })
     }
 
-    /// Notes that the work has started something that it has not finished. Work that has not begun can
-    /// be dropped without any consequence.
+    /// Notes that the work has waited for the first time, so a write of it may now be in flight.
+    /// Work that has never waited has either not started or finished, and dropping it cuts nothing.
     pub(crate) fn begin(&mut self) -> &mut LossSignal {
         let Self { scope, effect, loss, .. } = self;
         loss.get_or_insert_with(|| {
@@ -176,7 +197,7 @@ impl<T> Work<T> {
         })
     }
 
-    /// Drops work that has ended by itself.
+    /// Drops the future or body, without marking its locks as cut.
     pub(crate) fn end(&mut self) {
         if self.loss.take().is_some() && self.may_write() {
             self.scope.all_holds().for_each(|hold| hold.end_write());
@@ -191,10 +212,13 @@ impl<T> Work<T> {
         self.cut(Cause::SlowBody);
     }
 
-    /// Drops work that has not ended.
+    /// Drops work that has not ended. If it may have a write in flight, its locks are left to
+    /// expire.
     #[cold]
     fn cut(&mut self, cause: Cause) {
-        // Only a fill is harmless and yet detached. Its task ends with the process, like that of a crash.
+        // Stopping harmless work normally frees its locks. The exception is a detached fill, the
+        // only harmless work that has a task of its own. If the runtime drops that task, the
+        // process is exiting, and the fill's lock is left to expire as after a crash.
         let may_write = self.may_write() || cause == Cause::RuntimeEnded;
         if self.is_unfinished() && may_write {
             self.scope.cut(cause);
@@ -206,7 +230,8 @@ impl<T> Work<T> {
         self.inner.is_some() && self.loss.is_some()
     }
 
-    /// A runtime that is ending drops the new task immediately, which cuts the work.
+    /// Moves the work to a new task, which takes its own reference to each lock of the scope. If
+    /// the runtime is ending, it drops that task immediately, which cuts the work.
     #[cold]
     fn detach(&mut self, finish: Finish<T>, runtime: &Handle, span: Span) {
         let scope = &self.scope;
@@ -261,7 +286,8 @@ impl<F: Future + Unpin + Send + 'static> Work<F> {
         self.or_finish(|work| work.map(drop).boxed())
     }
 
-    /// Runs the work in a new task, which takes over the caller's `locks`, and ends after their release.
+    /// Runs the work in a new task, for `spawn_with_lock`. The task takes its own references before
+    /// the caller's `locks` are dropped, and ends only after it has released them.
     pub(crate) fn into_task(mut self, locks: Locks) -> JoinHandle<Result<F::Output, LockError>>
     where
         F::Output: Send,

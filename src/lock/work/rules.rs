@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use super::hold::Cause;
 
-/// A client that stops reading its response would hold the lock forever. Few clients wait longer than this.
+/// The default limit of a request. Without one, a client that stops reading its response would hold
+/// the lock forever. Few clients wait for longer than this.
 const FIVE_MINUTES: Duration = Duration::from_mins(5);
 const HOUR: Duration = Duration::from_hours(1);
 /// The highest `max_hold` that a user can set.
@@ -16,7 +17,7 @@ pub(crate) enum WorkKind {
     Handler,
     /// A response body of unknown length. It shares the scope of its handler, and so its limit.
     Stream,
-    /// The same, with a known length.
+    /// A response body of known length. It shares the scope of its handler too.
     SizedBody,
     /// `with_lock` and `with_locks`.
     Call,
@@ -72,12 +73,18 @@ pub(super) struct Rules {
     pub(super) limit: Option<Duration>,
     pub(super) after_drop: AfterDrop,
     pub(super) around: Around,
-    /// The caller can still declare a piece of work harmless, as the layer does for a `GET` response.
+    /// Whether this kind of work can write. If so, its caller can still declare one piece of work
+    /// harmless, as the layer does for a `GET` response.
     pub(super) effect: Effect,
-    /// A loss stops the work even with `OnLost::Notify`. If the work gives up the lock's last reference
-    /// itself, the release waits for a running `HeldLock::run`.
+    /// Whether the work must never run without its lock. A loss then stops it even with
+    /// `OnLost::Notify`.
+    ///
+    /// Such work may also drop the lock's last reference itself, as by releasing its guard. The
+    /// release is then postponed until `HeldLock::run` has returned, or it would stop the work that
+    /// asked for it.
     pub(super) ends_with_lock: bool,
-    /// A server polls the work's runtime, which therefore never counts as idle.
+    /// Whether the work runs in a server's task. A server keeps polling its runtime, so the work's
+    /// locks are renewed without the check in `hold/idle_runtime.rs`.
     pub(super) is_served: bool,
 }
 
@@ -85,29 +92,38 @@ pub(super) struct Rules {
 #[derive(Clone, Copy)]
 pub(super) enum IfDropped {
     Cut(Cause),
-    /// It runs to its end, in the task that [`Work::or_finish`](super::Work::or_finish) was given.
+    /// The work runs to its end, in the task that [`Work::or_finish`](super::Work::or_finish)
+    /// provides.
     Finish,
-    /// The same if it may write. Harmless work is dropped.
+    /// Work that may write runs to its end in the same way. Harmless work is dropped.
     FinishWrites,
 }
 
 /// The default limit of work that runs on after its caller has left.
 pub(super) enum AfterDrop {
     SameLimit,
-    /// One TTL, and at least 30 s, because other callers wait for the work.
+    /// The work gets the grace: one TTL, and at least 30 s. Other callers wait for it, so it must
+    /// end soon.
     Grace,
-    /// The same inside other locked work, whose locks this work would block too.
+    /// The work gets the grace only if it runs inside other locked work, whose locks it keeps busy
+    /// too.
     GraceIfNested,
 }
 
 /// How work depends on the locks of the work that starts it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Around {
-    /// It keeps those locks, and is cut with that work.
+    /// The work keeps those locks even after it is detached, and is cut if the work around it is
+    /// cut.
     Kept,
-    /// It is independent, because many callers wait for it. While its caller awaits it, it still counts as
-    /// running under those locks: it must not wait for them, and a chosen `max_hold` extends their limits.
+    /// The work neither keeps those locks nor is cut with them, because callers other than the one
+    /// that started it wait for its result.
+    ///
+    /// As long as that first caller awaits the work, the work still counts as running under the
+    /// caller's locks. Asking for one of them is then reported as a mistake, and a chosen
+    /// `max_hold` of the work extends their default limits.
     OnlyCallers,
+    /// The work has nothing to do with those locks, as if another task had started it.
     Ignored,
 }
 

@@ -59,7 +59,8 @@ impl HeldLocks {
 async fn run_under<F: Future + Unpin>(locks: &[HeldLock], work: F) -> Result<F::Output, LostReason> {
     let Some(first) = locks.first().map(HeldLock::hold) else { return Ok(work.await) };
     let scope = Scope::new(first.context(), locks.iter().map(HeldLock::hold), WorkKind::Supervised);
-    // Inside the lock's own work, this call is as harmless as that work.
+    // If the enclosing work that holds this lock writes nothing, as a `GET` stream, this part of it
+    // writes nothing either. Dropping it must then not leave the lock to expire.
     let effect = if scope.is_in_harmless_work_of(first) { Effect::Harmless } else { Effect::MayWrite };
     let run = CountedCall::begin(locks);
     let mut work = Work::declared(WorkKind::Supervised, Arc::new(scope), effect, work);
@@ -68,16 +69,17 @@ async fn run_under<F: Future + Unpin>(locks: &[HeldLock], work: F) -> Result<F::
     let result = poll_fn(move |cx| {
         check()?;
         let polled = work.poll_unpin(cx);
-        // A release during this poll may have come before the waker was registered.
+        // The poll above has registered the waker. A release just before that woke no task, so
+        // check again.
         if polled.is_pending() {
             check()?;
         }
         polled
     })
     .await;
-    let given_up = { run }.end();
-    if !given_up.is_empty() {
-        Box::pin(Reference::release_all(given_up)).await;
+    let postponed = { run }.end();
+    if !postponed.is_empty() {
+        Box::pin(Reference::release_all(postponed)).await;
     }
     result
 }
@@ -91,7 +93,8 @@ impl<'a> CountedCall<'a> {
         Self(locks)
     }
 
-    /// Returns the references that the work has given up.
+    /// Ends the count. Returns the last references that the work has dropped meanwhile, whose
+    /// release was postponed until now.
     fn end(&mut self) -> Locks {
         std::mem::take(&mut self.0).iter().filter_map(|held| held.hold().end_run()).collect()
     }

@@ -22,24 +22,28 @@ tokio::task_local! {
     static CURRENT: Arc<Scope>;
 }
 
-/// All locks that some work runs under: its own, and those of the work around it. A scope keeps none of
-/// them.
+/// All locks that some work runs under: its own, and those of the work around it. A scope only
+/// knows these locks. It has no counted reference, so it does not delay their release.
 pub(crate) struct Scope {
     pub(super) context: Arc<LockContext>,
     pub(super) holds: SmallVec<Arc<Hold>, 1>,
     pub(super) kind: WorkKind,
     /// The scope of the work that has called this work.
     outer: Option<Arc<Self>>,
-    /// Whether a request that a server's task runs has started the work.
+    /// Whether the work is a request's handler in a server's task, or was started by one. A server
+    /// keeps polling its runtime, see `hold/idle_runtime.rs`.
     pub(super) is_in_server: bool,
-    /// Whether the work counts as writing nothing, so that stopping it frees its locks. A request's handler
-    /// and its response stream share a scope, and can differ in this.
+    /// Whether the work counts as writing nothing, so that stopping it frees its locks. This can
+    /// change: a request's response stream takes over the scope of its handler, and a `GET` stream
+    /// is harmless although its handler was not.
     pub(super) is_harmless: AtomicBool,
     pub(super) is_detached: AtomicBool,
-    /// Whether the work was a leader's, and has returned.
+    /// Whether this is the scope of a leader whose work has returned.
     has_term_ended: AtomicBool,
-    /// Where the work runs on. A destructor can lack both, so they are noted when the work first waits.
+    /// The runtime and the span in which the work continues if it is detached. A destructor can run
+    /// outside both, so they are noted when the work first waits.
     pub(super) origin: OnceLock<(Option<Handle>, Span)>,
+    /// Why the work was cut, if it was. Detached work inside it reads this, and stops too.
     cut_by: OnceLock<Cause>,
 }
 
@@ -71,8 +75,9 @@ impl Scope {
         }
     }
 
-    /// Adds `holds` to the enclosing locks. A request carries the locks of outer layers even into a
-    /// spawned task, which has no scope.
+    /// Adds `holds` to the locks around this work. An inner layer needs this if a task was spawned
+    /// between two layers: the task-local scope is then missing, but the request's extensions still
+    /// have the outer locks.
     pub(crate) fn inside<'a>(self, holds: impl Iterator<Item = &'a Arc<Hold>>) -> Self {
         let is_known = |hold: &Arc<Hold>| self.all_holds().any(|known| Arc::ptr_eq(known, hold));
         let outer = Self::new(&self.context, holds.filter(|hold| !is_known(hold)), self.kind);
@@ -98,7 +103,7 @@ impl Scope {
         &self.context.settings
     }
 
-    /// Returns a signal for the loss of those own locks whose loss stops their work.
+    /// Returns a signal for the loss of the work's own locks, except those with `OnLost::Notify`.
     pub(crate) fn loss_signal(&self) -> LossSignal {
         LossSignal::of(self.holds.iter().filter(|hold| hold.stops_on_loss()))
     }
@@ -108,14 +113,17 @@ impl Scope {
         &self.holds
     }
 
-    /// This scope, and then those whose locks the work keeps, and with which it is cut.
+    /// This scope, and then the enclosing ones from the inside out. The chain ends at work that is
+    /// independent of its caller, such as a fill. The work keeps all locks of its chain, and is cut
+    /// if any work of the chain is.
     fn chain(&self) -> impl Iterator<Item = &Self> {
         successors(Some(self), |scope| {
             scope.outer.as_deref().filter(|_| scope.kind.rules().around == Around::Kept)
         })
     }
 
-    /// Like [`chain`](Self::chain), but goes on to the callers of independent work while they await it.
+    /// Like [`chain`](Self::chain), but continues past a fill to its caller, as long as that caller
+    /// still awaits the fill.
     pub(super) fn with_callers(&self) -> impl Iterator<Item = &Self> {
         let is_linked = |scope: &Self| scope.kind.rules().around == Around::Kept || !scope.is_detached();
         successors(Some(self), move |scope| scope.outer.as_deref().filter(|_| is_linked(scope)))
@@ -134,14 +142,15 @@ impl Scope {
         self.holds.iter().any(|own| Arc::ptr_eq(own, hold))
     }
 
-    /// The first own lock whose loss stops the work.
+    /// Returns the first of the work's own locks that is lost, unless the work may continue without
+    /// it.
     pub(super) fn own_loss(&self) -> Option<(&Hold, LostReason)> {
         let mut stopping =
             self.holds.iter().filter(|hold| self.kind.rules().ends_with_lock || hold.stops_on_loss());
         stopping.find_map(|hold| Some((&**hold, hold.lost_reason()?)))
     }
 
-    /// The first own or enclosing lock whose loss stops the work.
+    /// Like [`own_loss`](Self::own_loss), for all locks of the [`chain`](Self::chain).
     pub(crate) fn lost_lock(&self) -> Option<&Hold> {
         self.chain().find_map(Self::own_loss).map(|(hold, _)| hold)
     }
@@ -150,7 +159,9 @@ impl Scope {
     pub(super) fn stopped_by(&self) -> Option<Cause> {
         let mut is_detached = false;
         for scope in self.chain() {
-            // A stream shares its scope with its handler, but work that was left earlier is no part of it.
+            // A response stream shares the scope of its handler, so a dropped stream marks that
+            // scope as cut. A call that the handler dropped earlier, and that now runs detached, is
+            // no part of the stream. It ignores that cut, and runs to its end.
             let cut = scope.cut_by.get().filter(|cause| !(is_detached && **cause == Cause::StreamDropped));
             if let Some(cause) = scope.own_loss().map(|(_, reason)| Cause::Lost(reason)).or(cut.copied()) {
                 return Some(cause);
@@ -160,7 +171,8 @@ impl Scope {
         None
     }
 
-    /// Marks every lock that the work runs under, and stops the detached work inside it.
+    /// Leaves every lock that the work runs under to expire. Also wakes the detached work inside
+    /// it, which then finds `cut_by` and stops.
     pub(super) fn cut(&self, cause: Cause) {
         self.cut_by.get_or_init(|| cause);
         self.all_holds().for_each(|hold| hold.mark_cut(cause));
@@ -177,12 +189,14 @@ impl Scope {
         work.is_some_and(|work| work.is_harmless.load(Ordering::Relaxed))
     }
 
-    /// Notes that a leader's work has returned, and tells the detached work that it has left.
+    /// Notes that a leader's work has returned. Also wakes the calls that it has dropped and that
+    /// still run, because their limit changes, see [`Work::poll_with`](super::Work::poll_with).
     pub(crate) fn end_term(&self) {
         self.has_term_ended.store(true, Ordering::Release);
         self.holds.iter().for_each(|hold| hold.wake_work());
     }
 
+    /// Whether the work was started by a leader that has since returned.
     pub(super) fn outlasts_term(&self) -> bool {
         self.chain().any(|scope| scope.has_term_ended.load(Ordering::Acquire))
     }
@@ -192,8 +206,11 @@ pub(super) fn with_current<T: Default>(read: impl FnOnce(&Scope) -> T) -> T {
     CURRENT.try_with(|scope| read(scope)).unwrap_or_default()
 }
 
-/// Called when the application lets go of a guard, or of a handle that keeps its lock. The crate's own
-/// references, such as those of an unfinished acquisition, may have protected no work, and do not count.
+/// Call this before the application's guard, or a handle that keeps its lock, drops its reference.
+///
+/// If work that was cut drops the guard, that work may have written under it, so the lock is left
+/// to expire. The crate's own references skip this function: a lock that an unfinished acquisition
+/// drops has protected no write, and is released.
 pub(super) fn before_drop_of(lock: &mut Reference) {
     with_current(|scope| {
         if let Some(cause) = scope.cut_by.get() {

@@ -352,7 +352,7 @@ impl Reconciler {
         const WRITE_RETRY_PAUSE: Duration = Duration::from_millis(50);
         let counted = Record::of_try(version.record, tick, number, TryState::Running);
         let new = self.new_version(counted);
-        // Register a rollback for the attempt count. If the job's tokio runtime stalls before the
+        // Register a rollback for the attempt count. If the job's tokio runtime is blocked before the
         // work starts, the background task runs this rollback and releases the job's locks.
         // Otherwise other instances would see a `Running` record with no lock, and report a crash.
         let (key, old, uncounted) = (self.record_key(), new.clone(), self.new_version(counted.uncounted()));

@@ -38,12 +38,12 @@ pub(crate) struct Claim {
     has_ended: AtomicBool,
 }
 
-/// Whether the token may still be in the store after its lock was released or lost.
+/// What a cleanup has to do about the token after its lock was released or lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum End {
-    /// The token is gone from the store, or the release failed with an error that a retry cannot
-    /// fix.
-    Removed,
+    /// No command is to be sent for the token. It is gone from the store, or its release failed
+    /// with an error that a retry cannot fix, or it is left to expire on purpose.
+    NeedsNoCleanup,
     /// The key has expired. If the lock's minimum hold time (`hold_at_least`) has not passed yet,
     /// the cleanup must reacquire the lock for the remaining time.
     Expired,
@@ -100,7 +100,7 @@ impl Claim {
 
     /// Ensures that a graceful shutdown waits for this request, which is about to start its work.
     /// Every request registers with the shutdown tracker on creation, but may have been
-    /// deregistered while its future was stalled.
+    /// deregistered while its future was unpolled.
     pub(crate) fn begin_hold(&self) {
         debug_assert!(!self.token_state.traces().is_in_flight, "no attempt is under way when a hold begins");
         self.token_state.ensure_task(|| self.context.engine.shutdown.tasks.token());
@@ -123,7 +123,7 @@ impl Claim {
     /// once the token is gone from the store and no delayed command can write it again.
     pub(crate) fn lose(&self, end: End, now: Moment) {
         self.context.engine.table.lose(&self.id, now);
-        if matches!(end, End::Removed | End::Expired) && self.delays_drain() && !self.may_arrive() {
+        if matches!(end, End::NeedsNoCleanup | End::Expired) && self.delays_drain() && !self.may_arrive() {
             drop(self.token_state.take_task());
         }
     }
@@ -149,8 +149,8 @@ impl Claim {
         if self.has_ended.swap(true, Ordering::AcqRel) {
             return;
         }
-        let cooldown_end = cooldown_end.filter(|until| now < *until && end != End::Removed);
-        if matches!(end, End::Removed | End::Expired) {
+        let cooldown_end = cooldown_end.filter(|until| now < *until && end != End::NeedsNoCleanup);
+        if matches!(end, End::NeedsNoCleanup | End::Expired) {
             self.token_state.not_stored();
         }
         let hold = HoldEnd { cooldown_end, answer };
@@ -162,7 +162,7 @@ impl Claim {
     /// until it expires.
     pub(crate) fn leave_to_expire(&self, now: Moment) {
         self.token_state.forget_attempts();
-        self.end(End::Removed, None, None, now);
+        self.end(End::NeedsNoCleanup, None, None, now);
     }
 
     /// Starts a background cleanup if the table found that the token may still be stored.

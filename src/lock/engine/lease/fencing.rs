@@ -12,15 +12,15 @@ impl<U: Usage> Lease<U> {
         // Retry even if `max_wait` is zero. A zero `max_wait` only means "do not wait for other
         // holders"; work that already holds the lock should still survive a transient error.
         let retry_for = settings.max_wait().max(settings.command_timeout() * 2).min(settings.ttl());
-        let give_up = self.now() + retry_for;
+        let give_up_at = self.now() + retry_for;
         let mut backoff = settings.backoff(self.token().seed());
         // Do not retry during a known outage, to avoid adding load. A background health check
         // detects when the store recovers.
-        let may_retry = || self.now() < give_up && !self.context().engine.is_down();
+        let may_retry = || self.now() < give_up_at && !self.context().engine.is_down();
         loop {
             match self.try_fencing_token().await {
                 Err(LockError::Store(error)) if error.is_transient() && may_retry() => {
-                    tokio::time::sleep(backoff.next_delay().min(give_up.since(self.now()))).await;
+                    tokio::time::sleep(backoff.next_delay().min(give_up_at.since(self.now()))).await;
                 }
                 result => return result,
             }

@@ -133,7 +133,7 @@ impl<U: Usage> Lease<U> {
         });
         let erased = Arc::downgrade(&lease);
         if !lease.context().engine.table.hold(&lease.claim.id, erased, wakeups, grant) {
-            // The request's future stalled, and the background task has already revoked its token.
+            // The request's future went unpolled, and the background task has already revoked its token.
             // Return the claim so that the caller can restart. `try_unwrap` cannot fail, because
             // the new `Arc` has not been shared.
             return Arc::try_unwrap(lease).map_or_else(Ok, |lease| Err(lease.claim));
@@ -303,7 +303,7 @@ fn end_of(max_hold: Option<Duration>, start: Moment) -> Moment {
 /// Whether the token may still be stored after the lock was lost for this reason.
 fn end_after(reason: LostReason) -> End {
     match reason {
-        LostReason::Deleted | LostReason::TakenOver | LostReason::Released => End::Removed,
+        LostReason::Deleted | LostReason::TakenOver | LostReason::Released => End::NeedsNoCleanup,
         LostReason::Expired => End::Expired,
         LostReason::MaxHold | LostReason::Unconfirmed | LostReason::Drained => End::MaybeStored,
     }

@@ -2,8 +2,8 @@
 //!
 //! Only one task is responsible for the release at a time. Initially, that is the holder's own task
 //! or, with `ReleaseMode::Background`, another task on the same runtime. If that task is dropped or
-//! stalls, the locker's background task takes over and resends the release. Only the first result
-//! is recorded in the metrics.
+//! no longer polled, the locker's background task takes over and resends the release. Only the
+//! first result is recorded in the metrics.
 //!
 //! A release that fails or times out is not retried here. The token is marked as
 //! [`End::MaybeStored`], and a background cleanup retries the release (`claim/cleanup/`).
@@ -86,7 +86,7 @@ impl<U: Usage> Lease<U> {
             let now = lease.now();
             if let Duty::Release(Releasing { take_over_at: Some(at), .. }) = &mut lease.state.lock().duty {
                 // The release task has started, so reset its deadline to two command timeouts. If
-                // it stalls, the background task then resends the release. That is still in time
+                // it is no longer polled, the background task then resends the release. That is still in time
                 // for the next local request for this key, which waits up to three timeouts.
                 *at = now + lease.longest_release();
             }
@@ -257,10 +257,10 @@ impl<U: Usage> Lease<U> {
         });
         let end = match result {
             Ok(Release::Missing) if self.reason_of_absence() == LostReason::Expired => End::Expired,
-            Ok(_) => End::Removed,
+            Ok(_) => End::NeedsNoCleanup,
             Err(error) if error.kind() == StoreErrorKind::NoPermission => End::Forbidden,
             Err(error) if error.kind().is_retryable_release() => End::MaybeStored,
-            Err(_) => End::Removed,
+            Err(_) => End::NeedsNoCleanup,
         };
         let was_passed_on = matches!(result, Ok(Release::PassedOn));
         self.end(end, Some(ReleaseAnswer { round_trip: now.since(sent), was_passed_on }), now);

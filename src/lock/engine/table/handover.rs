@@ -57,13 +57,13 @@ impl KeyQueue {
         }
         let is_ready = |claim: &ClaimState| {
             let Some(wait) = claim.wait.as_ref().filter(|_| claim.waits_for(wants)) else { return false };
-            wait.is_admitted && now < wait.options.give_up && claim.is_polled(now)
+            wait.is_admitted && now < wait.options.give_up_at && claim.is_polled(now)
         };
         let next = self.claims.iter().position(is_ready)?;
-        // Do not hand the lock to `next` if an older waiter has stalled (its future is not being
-        // polled). The older waiter may only be stalled because its task was busy with the holder's
-        // work. A normal release gives that waiter a chance to get the lock.
-        if self.is_behind_stalled(next, now) {
+        // Do not hand the lock to `next` if an older waiter is unpolled. That waiter may only be
+        // unpolled because its task was busy with the holder's work. A normal release gives it a
+        // chance to get the lock.
+        if self.is_behind_unpolled(next, now) {
             return None;
         }
         let giver_token_state = Arc::clone(&self.claims[index].token_state);
@@ -76,10 +76,10 @@ impl KeyQueue {
         let longest = options.command_timeout * 2;
         claim.phase = Phase::Receiving;
         claim.token_state.begin_hand_over(giver_token_state, now + longest + options.ttl);
-        wait.stalls_at = now + longest;
+        wait.unpolled_from = now + longest;
         let id = ClaimId { key: giver.key.clone(), number: claim.number };
         let token = claim.token_state.token.clone();
-        Some(Box::new(Recipient { id, token, options, waits_until: wait.stalls_at }))
+        Some(Box::new(Recipient { id, token, options, waits_until: wait.unpolled_from }))
     }
 
     /// Delivers the result of a handover to the receiving request. If the handover failed, the

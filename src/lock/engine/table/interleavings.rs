@@ -47,7 +47,7 @@ impl Model {
             arrived: NOW,
             restarts: 0,
             since: NOW,
-            give_up: if waits { NOW + hour } else { NOW },
+            give_up_at: if waits { NOW + hour } else { NOW },
             if_held: IfHeld::Wait,
             if_down: IfDown::Fail,
             extra_tolerance: Duration::ZERO,
@@ -62,7 +62,7 @@ impl Model {
         loop {
             match next.step {
                 Step::Attempt => {
-                    token_state.begin_attempt().expect("no claim is stalled");
+                    token_state.begin_attempt().expect("no claim is unpolled");
                     let holder = self.store.lock().get_or_insert(token.clone()).clone();
                     if holder == token {
                         token_state.end_attempt(AttemptEnd::Granted { until: NOW + hour });
@@ -82,7 +82,7 @@ impl Model {
                 // release must wake the next waiter.
                 Step::Wait { woken, .. } => block_on(woken.notified()),
                 Step::Refuse(_) | Step::RefuseFor(_) => return self.leave(&id),
-                Step::Revoked => panic!("no claim is stalled"),
+                Step::Revoked => panic!("no claim is unpolled"),
             }
             next = self.table.step(&id, NOW);
         }

@@ -85,11 +85,11 @@ impl KeyQueue {
             .or_else(|| self.claims[..index].iter().find(|other| other.may_get_one_of(wants, now)))
     }
 
-    /// Whether an earlier request for the same lock is stalled, that is, its future is no longer
+    /// Whether an earlier request for the same lock is unpolled, that is, its future is no longer
     /// polled.
-    pub(super) fn is_behind_stalled(&self, index: usize, now: Moment) -> bool {
+    pub(super) fn is_behind_unpolled(&self, index: usize, now: Moment) -> bool {
         let wants = self.claims[index].wants;
-        self.claims[..index].iter().any(|other| other.wants == wants && other.is_stalled(now))
+        self.claims[..index].iter().any(|other| other.wants == wants && other.is_unpolled(now))
     }
 
     /// Wakes the next waiter so that it can try to acquire the lock, unless another request is

@@ -135,7 +135,7 @@ impl KeyQueue {
             return if is_local && !wants.has_limit() { Obstacle::LocalRequest } else { Obstacle::Other };
         }
         // The request may wait for a removal beyond its `max_wait`, for one `overtime`.
-        let from = update.now.min(wait.options.give_up.max(wait.options.since));
+        let from = update.now.min(wait.options.give_up_at.max(wait.options.since));
         if is_removal_stuck || update.now >= from + wait.options.overtime() {
             return Obstacle::StuckLeftover;
         }

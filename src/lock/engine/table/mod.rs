@@ -31,7 +31,7 @@
 //!    from being rejected because its own previous request is still releasing the lock.
 //! 4. **A claim whose future is no longer polled keeps its position, but blocks no other claim,**
 //!    because an application can stop polling a future without dropping it. The next waiter yields
-//!    once and then overtakes the stalled claim. If the stalled claim may have acquired the lock,
+//!    once and then overtakes the unpolled claim. If the unpolled claim may have acquired the lock,
 //!    the lock is released in the background ([`revoke`]).
 //! 5. **Every update ends by calling [`KeyQueue::advance`],** the only function that selects the
 //!    next claim in line to contact the store.

@@ -8,11 +8,11 @@ use crate::error::{AcquireError, LostReason};
 use crate::store::{StoreError, StoreErrorKind};
 
 /// If a request's future is not polled within this time after it was due to wake, it counts as
-/// *stalled*. One second is long enough for nearly any busy runtime, yet short enough
+/// *unpolled*. One second is long enough for nearly any busy runtime, yet short enough
 /// that other requests get the lock within two seconds.
 pub(crate) const POLL_TOLERANCE: Duration = Duration::from_secs(1);
 /// The interval at which a waiting request wakes itself, to prove that its future is still being
-/// polled. A stalled request is detected after this interval plus [`POLL_TOLERANCE`], so it delays
+/// polled. An unpolled request is detected after this interval plus [`POLL_TOLERANCE`], so it delays
 /// other requests by less than two seconds.
 pub(crate) const STEP_EVERY: Duration = Duration::from_millis(500);
 /// How many times an acquire call may start over before it fails. A call starts over if it loses a
@@ -58,7 +58,7 @@ pub(crate) struct AcquireOptions {
     /// from this point.
     pub(crate) since: Moment,
     /// The time at which `max_wait` elapses.
-    pub(crate) give_up: Moment,
+    pub(crate) give_up_at: Moment,
     pub(crate) if_held: IfHeld,
     pub(crate) if_down: IfDown,
     /// How many times the acquisition has restarted with new tokens.
@@ -88,12 +88,12 @@ pub(crate) enum Interruption {
 impl AcquireOptions {
     /// Whether the request is willing to wait if the lock is already held.
     pub(crate) fn waits(&self) -> bool {
-        self.if_held == IfHeld::Wait && self.since < self.give_up
+        self.if_held == IfHeld::Wait && self.since < self.give_up_at
     }
 
     /// Whether the request would still wait for a held lock.
     pub(super) fn has_time(&self, now: Moment) -> bool {
-        self.waits() && now < self.give_up
+        self.waits() && now < self.give_up_at
     }
 
     /// The time until which the request retries after an attempt has failed with `error`.
@@ -101,16 +101,16 @@ impl AcquireOptions {
         match error {
             // A timeout on a connection that is new or still being opened does not prove that the
             // store is down. Extend the deadline past `max_wait` to allow a retry.
-            AcquireError::Store(error) if error.is_connecting() => self.give_up + self.overtime(),
+            AcquireError::Store(error) if error.is_connecting() => self.give_up_at + self.overtime(),
             AcquireError::Store(error) if !error.is_transient() => now,
             AcquireError::Contended(_) if self.if_held != IfHeld::Wait => now,
-            _ => self.give_up,
+            _ => self.give_up_at,
         }
     }
 
     /// Returns a copy of these options with no waiting time left, which allows only one attempt.
     pub(crate) fn without_time(self) -> Self {
-        Self { give_up: Moment::ORIGIN, ..self }
+        Self { give_up_at: Moment::ORIGIN, ..self }
     }
 
     /// How long a request may wait for the store connection to open, or for an earlier request's

@@ -1,7 +1,7 @@
 //! Decides whether a token needs a cleanup when its request ends, or when the request's future is
 //! no longer polled.
 //!
-//! **If a request's future stalls while its token may hold the lock, the token is *revoked*:
+//! **If a request's future goes unpolled while its token may hold the lock, the token is *revoked*:
 //! a cleanup removes it.** The request keeps its position among the waiters. If polling resumes,
 //! the request gets [`Step::Revoked`](super::Step::Revoked) and continues with a new token.
 //! Reusing the old token would be unsafe, because the cleanup could delete it while the work runs.
@@ -25,7 +25,7 @@ use super::{ClaimId, State, Table, Update};
 use crate::clock::{Moment, OptionalMoment};
 
 /// The minimum interval between scans for requests that are no longer being polled. Each scan
-/// visits every key in the table, so requests that stall close together are handled in one scan.
+/// visits every key in the table, so requests that go unpolled close together are handled in one scan.
 const SEARCH_PAUSE: Duration = Duration::from_millis(100);
 
 /// A token that is no longer in use but may still be in the store. The caller must start a cleanup
@@ -104,7 +104,7 @@ impl Table {
         self.update(&receiver.id, now, report).unwrap_or_default()
     }
 
-    /// Resumes a stalled request whose token was revoked, using the new token in `token_state`. The
+    /// Resumes an unpolled request whose token was revoked, using the new token in `token_state`. The
     /// request keeps its position among the waiters. Returns the request's next step, and the old
     /// token if the caller must start a cleanup for it.
     pub(crate) fn restart(
@@ -135,11 +135,11 @@ impl Table {
     }
 
     /// Finds requests whose futures are no longer being polled, and wakes the waiters blocked
-    /// behind them. If a stalled request's token may hold a lock, the token is revoked and returned
+    /// behind them. If an unpolled request's token may hold a lock, the token is revoked and returned
     /// for the caller to clean up. Also returns the time of the next scan, or `None` if no
     /// acquisition is in progress.
     ///
-    /// If `is_draining` is set, a graceful shutdown is in progress. Stalled requests that certainly
+    /// If `is_draining` is set, a graceful shutdown is in progress. Unpolled requests that certainly
     /// hold no lock are then deregistered, so that the shutdown does not wait for them.
     pub(crate) fn revoke(
         &self,
@@ -156,7 +156,7 @@ impl Table {
         let mut update = Update { now, counts, deferred: &mut deferred };
         let mut revoked = Vec::new();
         // New requests schedule no scan of their own while one is pending. A request that arrives
-        // now can count as stalled after `POLL_TOLERANCE` at the earliest, so scan again by then.
+        // now can count as unpolled after `POLL_TOLERANCE` at the earliest, so scan again by then.
         let mut next = now + POLL_TOLERANCE;
         for (key, queue) in queues {
             // Iterate backwards, so that removing or appending an entry does not shift the indexes
@@ -165,9 +165,9 @@ impl Table {
                 let claim = &queue.claims[index];
                 let Some(wait) = &claim.wait else { continue };
                 let options = wait.options;
-                if now < wait.stalls_at {
+                if now < wait.unpolled_from {
                     if claim.phase != Phase::Waiting {
-                        next = next.min(wait.stalls_at);
+                        next = next.min(wait.unpolled_from);
                     }
                     continue;
                 }
@@ -240,7 +240,7 @@ impl KeyQueue {
                 task: is_draining.then(|| claim.token_state.take_task()).flatten(),
             };
         }
-        if update.now < wait.stalls_at + wait.options.extra_tolerance {
+        if update.now < wait.unpolled_from + wait.options.extra_tolerance {
             return FollowUp::default();
         }
         debug_assert_eq!(claim.phase, Phase::Attempting, "the store has no trace of a waiting claim");

@@ -35,7 +35,10 @@ pub(super) struct ClaimState {
     pub(super) holder: Option<AnyLease>,
     /// The end of the `hold_at_least` period, if a cleanup still has to store that period.
     pub(super) cooldown_end: OptionalMoment,
-    /// Requests do not wait for this leftover's removal, only because its release got no connection.
+    /// Whether this leftover's release found no connection to the store. New requests for the key
+    /// then skip their usual wait for that release, so that they fail as quickly as others in an
+    /// outage. If the store answers again and the leftover blocks an attempt, the flag is cleared,
+    /// and they wait.
     pub(super) is_removal_skipped: bool,
 }
 
@@ -89,9 +92,9 @@ pub(super) struct WaitState {
     /// Whether this request is counted as a waiter, against the limit `max_waiters`.
     pub(super) is_admitted: bool,
     /// The time by which the request's future must be polled again, or the request counts as
-    /// stalled. See [`POLL_TOLERANCE`]. While a lock is being handed over to the request (`Receiving`),
+    /// unpolled. See [`POLL_TOLERANCE`]. While a lock is being handed over to the request (`Receiving`),
     /// this is the deadline for the handover's result instead.
-    pub(super) stalls_at: Moment,
+    pub(super) unpolled_from: Moment,
     /// The latest reason why the lock was unavailable. Requests behind this one that cannot wait
     /// may fail with this error, without contacting the store.
     ///
@@ -111,7 +114,7 @@ pub(super) struct WaitState {
     /// Whether this request is waiting for an earlier request's token to be removed (rule 3 in
     /// `mod.rs`). If so, it must be woken whenever a claim leaves the queue.
     pub(super) awaits_removal: bool,
-    /// Whether this request has already slept briefly to let older, stalled requests resume. The
+    /// Whether this request has already slept briefly to let older, unpolled requests resume. The
     /// request sleeps only once, and then overtakes any that are still not being polled (rule 4 in
     /// `mod.rs`).
     pub(super) has_yielded: bool,
@@ -171,7 +174,7 @@ impl ClaimState {
             sent_at: OptionalMoment::NONE,
             releases: None,
             is_admitted: false,
-            stalls_at: options.since,
+            unpolled_from: options.since,
             refusal: None,
             refusals: 0,
             is_refusal_outdated: false,
@@ -261,11 +264,11 @@ impl ClaimState {
 
     /// Whether the request is still acquiring the lock, and its future is still being polled.
     pub(super) fn is_polled(&self, now: Moment) -> bool {
-        self.wait.as_ref().is_some_and(|wait| now < wait.stalls_at)
+        self.wait.as_ref().is_some_and(|wait| now < wait.unpolled_from)
     }
 
     /// Whether the request is still acquiring the lock, but its future is no longer polled.
-    pub(super) fn is_stalled(&self, now: Moment) -> bool {
+    pub(super) fn is_unpolled(&self, now: Moment) -> bool {
         self.wait.is_some() && self.phase != Phase::Receiving && !self.is_polled(now)
     }
 
@@ -298,9 +301,9 @@ impl ClaimState {
         if let Some(wait) = &mut self.wait {
             // The woken future must be polled within `POLL_TOLERANCE` (1 s), or by its existing
             // deadline if that is earlier. Until then, it blocks the requests behind it. If each
-            // request got a fresh second, ten stalled requests in a row would block the key for ten
+            // request got a fresh second, ten unpolled requests in a row would block the key for ten
             // seconds.
-            wait.stalls_at = wait.stalls_at.min(update.now + POLL_TOLERANCE);
+            wait.unpolled_from = wait.unpolled_from.min(update.now + POLL_TOLERANCE);
             wait.wake(update);
         }
     }
@@ -315,9 +318,9 @@ impl ClaimState {
 
 impl WaitState {
     /// Records that the request's future should next be polled by `moment`. If it has not been
-    /// polled `POLL_TOLERANCE` after that, the request is considered stalled.
+    /// polled `POLL_TOLERANCE` after that, the request is considered unpolled.
     pub(super) fn steps_by(&mut self, moment: Moment) {
-        self.stalls_at = moment + POLL_TOLERANCE;
+        self.unpolled_from = moment + POLL_TOLERANCE;
     }
 
     pub(super) fn wake(&mut self, update: &mut Update<'_>) {

@@ -26,7 +26,7 @@ pub(super) const MAX_WAITERS: usize = 20_000;
 /// unused, and a key accepts up to 500 waiters. In an otherwise idle process, a key can still reach
 /// 1000, the highest allowed `max_waiters`.
 const SHARE_OF_ONE_KEY: usize = 16;
-/// How long a request sleeps before overtaking an earlier request whose future has stalled. The
+/// How long a request sleeps before overtaking an earlier request whose future is unpolled. The
 /// application may have suspended both futures and happened to resume the later one first. Sleeping
 /// for tokio's minimum of 1 ms gives the earlier future a chance to resume as well.
 const PAUSE_BEFORE_OVERTAKING: Duration = Duration::from_millis(1);
@@ -81,7 +81,7 @@ pub(crate) enum WaitReason {
     /// yet.
     Handover,
     /// The request delays its attempt, either to let other processes acquire the lock, or to let
-    /// earlier requests with stalled futures run first (rule 4 in `mod.rs`).
+    /// earlier requests with unpolled futures run first (rule 4 in `mod.rs`).
     Pause,
 }
 
@@ -142,7 +142,7 @@ impl KeyQueue {
         wait.sent_at = OptionalMoment::NONE;
         wait.set_refusal(Some(error.clone()), update);
         // The request should be polled again within `STEP_EVERY`. Record that deadline so that a
-        // stalled future can be detected.
+        // future that is no longer polled can be detected.
         wait.steps_by(update.now + STEP_EVERY);
         let step = if is_last {
             Step::Refuse(error)
@@ -159,7 +159,7 @@ impl KeyQueue {
 
     /// Whether a request must stop sending attempts and go back to waiting. This happens if another
     /// local request has acquired the lock, or if an older request now takes priority. The older
-    /// request may have been stalled until now, or busy acquiring another key.
+    /// request may have been unpolled until now, or busy acquiring another key.
     ///
     /// There are two exceptions. A request with no time left to wait keeps going. So does a request
     /// whose token may already be in the store, because only another attempt can show whether it
@@ -178,7 +178,7 @@ impl KeyQueue {
 
     fn attempting(&mut self, index: usize, update: &mut Update<'_>) -> Option<Step> {
         let removals = self.waits_for_removals(index, update.now);
-        let passes_stalled = self.is_behind_stalled(index, update.now);
+        let passes_unpolled = self.is_behind_unpolled(index, update.now);
         let pause_until = self.fairness.pause_until();
         let wait = self.claims[index].wait.as_mut()?;
         wait.waker = None;
@@ -195,10 +195,10 @@ impl KeyQueue {
         if update.now < pause_until {
             return self.wait(index, pause_until, WaitReason::Pause);
         }
-        // Yield once before overtaking earlier requests whose futures have stalled (rule 4 in
+        // Yield once before overtaking earlier requests whose futures are unpolled (rule 4 in
         // `mod.rs`). Futures that were suspended together, for example in one stream, resume in
         // arbitrary order, and the first to resume would otherwise jump the queue.
-        if passes_stalled && wait.is_admitted && !wait.has_yielded {
+        if passes_unpolled && wait.is_admitted && !wait.has_yielded {
             wait.has_yielded = true;
             return self.wait(index, update.now + PAUSE_BEFORE_OVERTAKING, WaitReason::Pause);
         }
@@ -222,7 +222,7 @@ impl KeyQueue {
     fn receiving(&mut self, index: usize) -> Option<Step> {
         let wait = self.claims[index].wait.as_mut()?;
         let woken = Arc::clone(wait.waker.insert(Arc::default()));
-        Some(Step::Wait { woken, until: wait.stalls_at, reason: WaitReason::Handover })
+        Some(Step::Wait { woken, until: wait.unpolled_from, reason: WaitReason::Handover })
     }
 
     /// Chooses the next step for a request queued behind another local request: wait, give up, or
@@ -244,14 +244,14 @@ impl KeyQueue {
         let was_admitted = wait.is_admitted;
         let is_admitted =
             was_admitted || options.waits() && self.has_room(index, waiters, refusal.is_some(), update);
-        if is_admitted && now < options.give_up {
+        if is_admitted && now < options.give_up_at {
             // The metrics count this wait as contention only if a running request wants the same
             // lock or places. They do not count the first waiter for an ordinary lock while it
             // merely waits for a finished request's release.
             let is_contended = is_rival && (waiters > 0 || wants.has_limit() || removals.is_none());
             update.counts.waiters += usize::from(!was_admitted);
             self.claims[index].wait.as_mut()?.is_admitted = true;
-            let until = options.give_up.min(now + STEP_EVERY);
+            let until = options.give_up_at.min(now + STEP_EVERY);
             let step = self.wait(index, until, WaitReason::Behind { waiters })?;
             return Some(Next { step, is_contended });
         }

@@ -25,7 +25,7 @@ impl Rig {
             restarts: 0,
             extra_tolerance: Duration::ZERO,
             since: now,
-            give_up: now + max_wait,
+            give_up_at: now + max_wait,
             if_held: IfHeld::Wait,
             if_down: IfDown::Fail,
             ttl: SECOND,

@@ -284,7 +284,7 @@ impl TokenState {
 
     /// Registers this token with the shutdown tracker if necessary, so that a graceful shutdown
     /// waits for its release. The original registration may have been dropped when the lock was
-    /// lost or the request's future stalled.
+    /// lost or the request's future went unpolled.
     pub(crate) fn ensure_task(&self, task: impl FnOnce() -> TaskTrackerToken) {
         self.state.lock().task.get_or_insert_with(task);
     }

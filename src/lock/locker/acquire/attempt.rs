@@ -27,7 +27,7 @@ pub(super) async fn send_attempt(
     let interval = retry.as_mut().map_or(SHORTEST_INTERVAL, |retry| retry.before_attempt());
     let waiter = (options.waits() && engine.store.has_queue()).then(|| QueueEntry {
         waited: sent.since(options.arrived),
-        left: options.give_up.since(sent),
+        left: options.give_up_at.since(sent),
         interval,
         is_queued: retry.is_some_and(|retry| retry.position() > 0),
         is_unknown_to_store: number == 1 || !claim.token_state.traces().of_earlier_commands(),

@@ -103,7 +103,7 @@ impl<'a> Tried<'a> {
             Some(Acquisition::among_several(locker, &key, options, call))
         };
         let answered = async {
-            // The background task has revoked the token if this thread stalled since `batch`.
+            // The background task has revoked the token if this thread has been blocked since `batch`.
             claim.token_state.begin_attempt()?;
             let of_attempt = if is_first { options } else { options.without_time() };
             let (result, at) = send_attempt(&claim, &of_attempt, &call.holding, None, 1, options.since).await;

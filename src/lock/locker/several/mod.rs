@@ -203,7 +203,7 @@ impl Several<'_> {
     }
 
     fn time_left(&self) -> Duration {
-        self.options.give_up.since(self.locker.now())
+        self.options.give_up_at.since(self.locker.now())
     }
 
     fn has_time(&self) -> bool {
@@ -267,7 +267,7 @@ impl Several<'_> {
     /// remaining keys are tried in concurrent batches. Those attempts never wait for a holder, so
     /// they cannot deadlock.
     async fn acquire_each(&self, mut left: &[usize], options: AcquireOptions) -> Result<(), Refused> {
-        let batches_from = self.options.give_up.max(self.options.since + MIN_ONE_BY_ONE);
+        let batches_from = self.options.give_up_at.max(self.options.since + MIN_ONE_BY_ONE);
         let mut has_sent_batch = false;
         while let [first, ..] = *left {
             let now = self.locker.now();

@@ -29,7 +29,7 @@ impl Cause {
     }
 }
 
-/// Ends each cause that the end of the runtime can have.
+/// The advice in the log for each cause that an exiting process can produce.
 const AT_EXIT: &str = "shut down with Locker::serve_until or Locker::drain";
 
 impl fmt::Display for Cause {

@@ -7,6 +7,18 @@
 //!   time that it had left, to continue after the extension.
 //! - A shorter extension that begins in time moves the limit to its own end. Later ones do not, so a loop of
 //!   short inner calls still ends.
+//!
+//! # Example
+//!
+//! A call has the default limit of one hour. The last four columns are the moments of its [`Countdown`].
+//!
+//! | time | event | `paused_at` | `plain_end` | `extended_end` | `lost_at` |
+//! |---|---|---|---|---|---|
+//! | 0:00 | the call begins | | 1:00 | 1:00 | 1:00 |
+//! | 0:50 | an inner call with a `max_hold` of 20 minutes begins, and may use all of them | | 1:00 | 1:10 | 1:10 |
+//! | 0:55 | one with 2 hours stops the clock. If it hangs, the 15 minutes that are left follow those hours | 0:55 | 1:00 | 1:10 | 3:10 |
+//! | 1:25 | that call ends. Both ends move by the 30 minutes of the pause | | 1:30 | 1:40 | 1:40 |
+//! | 1:35 | another call with 20 minutes begins after `plain_end`, and so changes nothing | | 1:30 | 1:40 | 1:40 |
 
 use std::iter::once;
 use std::sync::Arc;
@@ -15,7 +27,7 @@ use std::time::Duration;
 use super::Hold;
 use crate::clock::Moment;
 
-/// A lock's part in the extension of default limits.
+/// Whether a lock has a default limit, or extends those of other locks.
 #[derive(Default)]
 pub(super) enum Limit {
     #[default]
@@ -26,29 +38,39 @@ pub(super) enum Limit {
 }
 
 pub(super) struct Defaults {
+    /// The limit for the whole work, counted from its start.
     whole: Countdown,
-    /// A second limit, for the time after the work's call was dropped. It exists from the start, with a
-    /// stopped clock, so that it knows the extensions that are running at the drop.
+    /// A second limit, for the time after the work's call was dropped. Its clock is stopped until
+    /// that drop. It exists from the start all the same, because it must count the extensions that
+    /// begin earlier and are still running at the drop.
     grace: Option<Box<Countdown>>,
+    /// Whether the work's call was dropped, so that `grace` applies.
     is_dropped: bool,
 }
 
 struct Countdown {
+    /// The length of the limit. An extension that is longer than this stops the clock.
     seconds: u32,
-    /// How many extensions have stopped the clock.
+    /// How many extensions are stopping the clock right now. The clock runs if this is zero.
     pauses: u32,
+    /// When the clock was stopped. This has no meaning while the clock runs.
     paused_at: Moment,
-    /// When the limit ends without a short extension, and with it, if the clock runs.
-    due: Moment,
-    ends: Moment,
-    /// When the lock is lost, even if an extension that has stopped the clock never ends.
+    /// When the limit would end without any short extension. Only a short extension that begins
+    /// before this moment is granted. A pause moves this moment when the pause ends.
+    plain_end: Moment,
+    /// When the limit ends with the short extensions that were granted. A pause moves it in the
+    /// same way.
+    extended_end: Moment,
+    /// When the lease reports the lock as lost. While the clock runs, this is `extended_end`.
+    /// During a pause, it assumes that the extension uses all of its `max_hold`, so that the work
+    /// is stopped even if that extension never ends.
     lost_at: Moment,
 }
 
 impl Countdown {
     fn new(length: Duration, pauses: u32, now: Moment) -> Self {
         let (seconds, end) = (length.as_secs().try_into().unwrap_or(u32::MAX), now + length);
-        Self { seconds, pauses, paused_at: now, due: end, ends: end, lost_at: end }
+        Self { seconds, pauses, paused_at: now, plain_end: end, extended_end: end, lost_at: end }
     }
 
     fn is_exceeded_by(&self, length: Duration) -> bool {
@@ -59,19 +81,19 @@ impl Countdown {
         let (clock, mut pause) = (if self.pauses > 0 { self.paused_at } else { now }, Duration::ZERO);
         if self.is_exceeded_by(length) {
             (self.paused_at, self.pauses, pause) = (clock, self.pauses + 1, length);
-        } else if clock < self.due {
-            self.ends = self.ends.max(clock + length);
+        } else if clock < self.plain_end {
+            self.extended_end = self.extended_end.max(clock + length);
         }
-        self.lost_at = self.lost_at.max(now + pause + self.ends.since(clock));
+        self.lost_at = self.lost_at.max(now + pause + self.extended_end.since(clock));
     }
 
     fn end_pause(&mut self, now: Moment) {
         self.pauses -= 1;
         let pause = now.since(self.paused_at);
-        self.lost_at = self.lost_at.max(self.ends + pause);
+        self.lost_at = self.lost_at.max(self.extended_end + pause);
         if self.pauses == 0 {
-            (self.due, self.ends) = (self.due + pause, self.ends + pause);
-            self.lost_at = self.ends;
+            (self.plain_end, self.extended_end) = (self.plain_end + pause, self.extended_end + pause);
+            self.lost_at = self.extended_end;
         }
     }
 }
@@ -95,7 +117,8 @@ impl Hold {
         let whole = Countdown::new(length, 0, now);
         self.set_end_of_max_hold(whole.lost_at);
         self.lock().usage.limit = Limit::Default(Defaults { whole, grace, is_dropped: false });
-        // The timer fires for the next renewal anyway, which is nearly always sooner.
+        // The lease's timer is already set for the first renewal, and is then set again with this
+        // limit in mind. It needs moving only if the limit ends before that renewal.
         if length < self.context().settings.renew_every() {
             self.reschedule();
         }
@@ -138,7 +161,8 @@ impl Hold {
         self.lock().usage.limit = Limit::Extension(around);
     }
 
-    /// Called when the lock's last reference is dropped, or when the work around it no longer waits for it.
+    /// Restarts the clocks that this lock has stopped. Called when the lock's last reference is
+    /// dropped, or when the work around it no longer waits for it.
     pub(crate) fn end_extension(&self) {
         let around = match &mut self.lock().usage.limit {
             Limit::Extension(around) => std::mem::take(around),

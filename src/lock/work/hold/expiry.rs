@@ -31,6 +31,8 @@ impl Reference {
 }
 
 impl Hold {
+    /// Notes that work under this lock was cut, so that the lock is left to expire instead of
+    /// released.
     pub(crate) fn mark_cut(&self, cause: Cause) {
         let now = self.now();
         let uses = &mut self.lock().usage;
@@ -39,17 +41,21 @@ impl Hold {
         }
     }
 
-    /// Called for an explicit release. The application frees the lock even if it has dropped the lock's
-    /// work, or left work running. A loss still counts, because `run` and then `release` is the usual code
-    /// for work that is not meant to be cut.
+    /// Called for `LockGuard::release`, with which the application asks to free the lock. That
+    /// overrides a cut by the application itself: a `HeldLock::run` that it has dropped, or that is
+    /// still running.
+    ///
+    /// A cut by a loss stays. The usual code calls `run` and then `release` whatever the result, so
+    /// that release does not show that no write is in flight.
     pub(crate) fn free_on_purpose(&self) {
         let uses = &mut self.lock().usage;
         uses.is_freed_on_purpose = true;
         uses.cut_by.take_if(|cause| *cause == Cause::Dropped);
     }
 
-    /// Counts work that may write, from its first wait until [`end_write`](Self::end_write). A drain that
-    /// ends the lock of an idle stream needs this count.
+    /// Counts work that may write, from its first wait until [`end_write`](Self::end_write). If a
+    /// drain ends the lock of a parked stream, this count tells it whether to release the lock or
+    /// leave it to expire.
     pub(crate) fn begin_write(&self) {
         self.lock().usage.writers += 1;
     }
@@ -58,8 +64,11 @@ impl Hold {
         self.lock().usage.writers -= 1;
     }
 
-    /// Called when a moved handle was the last reference. A runtime that ends drops the handle's task
-    /// wherever it waits. tokio shows that it is ending only by cancelling a new task immediately.
+    /// Marks the lock as cut if the runtime is shutting down, and returns whether it is.
+    ///
+    /// Called when the last reference is a handle that work has moved into a task. That task may
+    /// have finished, or an ending runtime may have dropped it in the middle of a write. tokio has
+    /// no call that tells these apart, but an ending runtime cancels a new task immediately.
     pub(super) fn mark_if_runtime_is_ending(&self) -> bool {
         let Ok(probe) = Handle::try_current().map(|runtime| runtime.spawn(pending::<()>())) else {
             return false;
@@ -78,7 +87,8 @@ impl Hold {
     #[cold]
     pub(super) fn leave_to_expire(&self, now: Moment) -> bool {
         let Some(cause) = self.cause_of_expiry(now) else { return false };
-        // A drain can get here for an idle stream, before that stream is dropped.
+        // This can run twice for a parked stream: when a drain ends its lock, and when the stream
+        // is dropped. Log only once.
         let is_first = !std::mem::replace(&mut self.lock().usage.is_expiring, true);
         if is_first {
             let details = Details { reason: Some(&cause), ..Details::of(self.key()) };
@@ -87,13 +97,14 @@ impl Hold {
         self.expire(now)
     }
 
+    /// Returns why the lock must be left to expire, or `None` if it can be released.
     fn cause_of_expiry(&self, now: Moment) -> Option<Cause> {
         if !self.may_be_stored() {
             return None;
         }
         let uses = &self.lock().usage;
-        // A leader can hold its lock for days after a part of its work was cut. That part needs no
-        // longer protection than it gets from a lock that expires.
+        // A cut counts for only one TTL, which is as long as an expiring lock would protect the
+        // write. Otherwise a leader that timed out one step days ago could never release its lock.
         let is_recent = uses.cut_at.get().is_some_and(|at| now < at + self.context().settings.ttl());
         let cuts_a_run = uses.runs > 0 && !uses.is_freed_on_purpose;
         uses.cut_by.filter(|_| is_recent).or(cuts_a_run.then_some(Cause::GuardDropped))

@@ -4,8 +4,9 @@
 //! detached work may never be polled again, while the background thread would renew its locks until
 //! `max_hold`. Each such renewal therefore waits for a sign that the runtime still runs.
 //!
-//! Another task that blocks the thread looks the same. A server's runtime is always polled, so its
-//! requests are exempt, and keep their locks while the thread is blocked.
+//! That sign also fails to come while another task blocks the runtime's thread, so the lock then
+//! expires too. Work that a server's request has started is exempt from the check, because a server
+//! always polls its runtime again.
 
 use std::mem::DropGuard;
 use std::sync::Arc;
@@ -18,13 +19,15 @@ use tokio::time::timeout;
 use super::Hold;
 use crate::telemetry::Event;
 
-/// How often a waiting renewal looks whether the lock has ended, or its work blocks the runtime.
+/// While a renewal waits for the runtime, it checks at this interval whether the lock has ended, or
+/// the work is being polled.
 const READ_EVERY: Duration = Duration::from_millis(100);
 
 /// One piece of detached work on a `current_thread` runtime.
 pub(crate) struct OneThread {
     runtime: Handle,
-    /// Work that blocks its thread stops the runtime too, but needs its lock.
+    /// Whether the work is being polled right now. If it blocks the thread itself, the runtime
+    /// gives no sign of life, but the work is running and needs its lock.
     is_polled: AtomicBool,
 }
 
@@ -51,7 +54,9 @@ impl OneThread {
 }
 
 impl Hold {
-    /// Returns when the lock should be renewed, or has ended.
+    /// Waits until a renewal is wanted, or the lock has ended. Returns immediately unless the
+    /// lock's owner is gone, and detached work on a `current_thread` runtime keeps it. An empty
+    /// task then tests whether that runtime still runs.
     pub(super) async fn until_runtime_runs(&self) {
         let works: Vec<_> = {
             let uses = &self.lock().usage;

@@ -21,7 +21,8 @@ struct Observed {
 
 impl Observed {
     fn register(&mut self, cx: &mut Context<'_>) {
-        // A release or a cut completes the future too, so a new one has to wait for the loss.
+        // The lease notifies of a release or a cut as well as of a loss. A completed future wakes
+        // no task again, so replace it until one is pending.
         while self.announced.as_mut().is_none_or(|announced| announced.as_mut().poll(cx).is_ready()) {
             let hold = Arc::clone(&self.hold);
             self.announced = Some(Box::pin(async move { hold.changed.notified().await }));

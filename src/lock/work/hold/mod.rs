@@ -6,7 +6,7 @@
 //!
 //! Only two functions end the lease, and so can remove the token:
 //!
-//! - [`Reference::give_up`], for the last reference.
+//! - [`Reference::stop_counting`], for the last reference.
 //! - [`Hold::stop`], for a lost lock whose references all belong to [`Parked`] streams.
 //!
 //! If work was cut, both leave the token to expire instead, see [`expiry`].
@@ -47,7 +47,8 @@ pub(crate) struct Uses {
     writers: u32,
     /// The calls of `HeldLock::run` that are in progress. They do not keep the lock.
     runs: u32,
-    /// Whether the work of such a call has given the lock's last reference to that call.
+    /// Whether the work of such a call has dropped the lock's last reference, as by releasing its
+    /// guard. The reference then stays counted until the last of those calls has ended.
     is_left_to_runs: bool,
     /// Whether the application has called `release` on the lock's guard.
     is_freed_on_purpose: bool,
@@ -61,13 +62,17 @@ pub(crate) struct Uses {
     is_only_a_limit: bool,
     /// Whether the client of the request that acquired this lock has disconnected.
     has_client_left: bool,
+    /// Whether the metrics have counted a handler that the loss of this lock stopped.
     has_aborted_handler: bool,
     limit: Limit,
+    /// The detached work that keeps this lock from a `current_thread` runtime, see
+    /// [`idle_runtime`].
     on_one_thread: Vec<Weak<OneThread>>,
 }
 
 impl Uses {
-    /// The uses of a lock that was just granted for `key`. [`Reference::new`] takes the owner's reference.
+    /// Returns the state of a lock that was just granted for `key`. It already counts one
+    /// reference, for the lock's owner, which the caller creates with [`Reference::new`].
     pub(in crate::lock) fn of_owner(key: &LockKey) -> Self {
         Self { references: 1, owners: 1, is_only_a_limit: key.has_limit(), ..Self::default() }
     }

@@ -52,7 +52,8 @@ impl Reference {
         Self::add(hold, Role::Handle)
     }
 
-    /// This works even for a lost lock.
+    /// Adds a reference, even to a lost lock, whose token must stay while work runs. If the count
+    /// has already reached zero, the release has begun, and the new reference is not counted.
     fn add(hold: &Arc<Hold>, role: Role) -> Self {
         let uses = &mut hold.lock().usage;
         if uses.references == 0 {
@@ -71,8 +72,9 @@ impl Reference {
         self.role.is_some()
     }
 
-    /// If this is the last reference, the running calls of `HeldLock::run` take it over, and
-    /// [`Hold::end_run`] returns it.
+    /// Postpones the release if this is the last reference, and a `HeldLock::run` is in progress.
+    /// The count then stays at one, and [`Hold::end_run`] returns a reference for it when the last
+    /// such call ends.
     pub(crate) fn leave_to_runs(&mut self) {
         let uses = &mut self.hold.lock().usage;
         if self.is_counted() && uses.references == 1 && uses.runs > 0 {
@@ -84,7 +86,7 @@ impl Reference {
     /// for the reply. The release runs in a task on the current runtime, so it uses the same store
     /// connection as requests do, not the background task's connection.
     pub(crate) fn start_release(mut self) {
-        if let Ok(Some(now)) = self.give_up(Sender::Task) {
+        if let Ok(Some(now)) = self.stop_counting(Sender::Task) {
             self.hold.release_in_task(now);
         }
     }
@@ -93,7 +95,7 @@ impl Reference {
     #[expect(clippy::manual_async_fn, reason = "an async fn would store `self` twice in a request's future")]
     pub(crate) fn release(mut self) -> impl Future<Output = Result<(), LockError>> {
         async move {
-            let Some(now) = self.give_up(Sender::Caller)? else { return Ok(()) };
+            let Some(now) = self.stop_counting(Sender::Caller)? else { return Ok(()) };
             self.hold.release(now).await
         }
     }
@@ -111,14 +113,17 @@ impl Reference {
         }
     }
 
-    /// Moves the count to the returned reference.
+    /// Returns a reference that is counted instead of this one. This one no longer keeps the lock.
     pub(crate) fn take(&mut self) -> Self {
         Self { hold: Arc::clone(&self.hold), role: self.role.take() }
     }
 
-    /// Stops counting this reference, and ends the lease if it was the last one. Returns the time at which a
-    /// release began, which the caller must pass on to `sender`. Fails if the lock has ended as lost.
-    fn give_up(&mut self, sender: Sender) -> Result<Option<Moment>, LostReason> {
+    /// Stops counting this reference. If it was the last one, ends the lease: by a release, or
+    /// after a cut by leaving the token to expire.
+    ///
+    /// Returns the current time if a release has begun. The caller must then send that release in
+    /// the way that `sender` names. Fails if the lock was lost before.
+    fn stop_counting(&mut self, sender: Sender) -> Result<Option<Moment>, LostReason> {
         let (hold, Some(role)) = (&self.hold, self.role.take()) else { return Ok(None) };
         let mut state = hold.lock();
         let uses = &mut state.usage;
@@ -155,7 +160,7 @@ impl Reference {
 
 impl Drop for Reference {
     fn drop(&mut self) {
-        if self.is_counted() && matches!(self.give_up(Sender::Background), Ok(Some(_))) {
+        if self.is_counted() && matches!(self.stop_counting(Sender::Background), Ok(Some(_))) {
             self.hold.release_in_background();
         }
     }
@@ -166,7 +171,9 @@ impl Hold {
         self.lock().usage.runs += 1;
     }
 
-    /// Returns the reference that the work has given up, if any.
+    /// Ends a call of `HeldLock::run`. If it was the last one, and a release was
+    /// [postponed](Reference::leave_to_runs) for it, returns the reference that the caller must now
+    /// release.
     pub(crate) fn end_run(self: &Arc<Self>) -> Option<Reference> {
         let uses = &mut self.lock().usage;
         uses.runs -= 1;

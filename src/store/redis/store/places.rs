@@ -15,7 +15,7 @@ impl RedisStore {
     pub(super) async fn release_places(&self, owned: Owned<'_>) -> Result<Release, StoreError> {
         let places = owned.key.places();
         match self.release_together(owned, &places).await {
-            Ok(reply) => self.given_up(owned, None, &reply),
+            Ok(reply) => self.outcome_of_release(owned, None, &reply),
             // The slot is migrating, and Redis refuses a script whose keys are on two nodes.
             Err(error) if is_split(&error) => self.release_separately(owned, &places).await,
             Err(error) => Err(error),
@@ -38,7 +38,7 @@ impl RedisStore {
     }
 
     async fn release_separately(&self, owned: Owned<'_>, places: &[LockKey]) -> Result<Release, StoreError> {
-        let release = |key| self.give_up(Owned { key, is_any_place: false, ..owned }, None);
+        let release = |key| self.release_or_hand_over(Owned { key, is_any_place: false, ..owned }, None);
         let releases: Vec<_> =
             join_all(places.iter().map(release)).await.into_iter().collect::<Result<_, _>>()?;
         Ok(releases.into_iter().find(|release| release.has_ended_lock()).unwrap_or(Release::Missing))

@@ -13,7 +13,7 @@ impl RedisStore {
     /// Releases the lock, or hands it over to the token in `next`. Uses the queue script if
     /// possible, so that waiting processes get their turn, and otherwise the plain script.
     #[expect(clippy::manual_async_fn, reason = "an `async fn` stores its arguments twice")]
-    pub(super) fn give_up(
+    pub(super) fn release_or_hand_over(
         &self,
         owned: Owned<'_>,
         next: Option<(&OwnerToken, Duration)>,
@@ -27,7 +27,7 @@ impl RedisStore {
                     .run(owned.key, owned.timeout, &commands::release_queued(owned.key, &args))
                     .await;
                 match self.queue.unless_refused(owned.key, result) {
-                    Ok(reply) => return self.given_up(owned, next, &reply?),
+                    Ok(reply) => return self.outcome_of_release(owned, next, &reply?),
                     Err(refused) => was_sent = refused.was_sent,
                 }
             }
@@ -38,11 +38,11 @@ impl RedisStore {
             // Box this fallback to keep the enclosing future small. Most releases use the queue
             // script and have returned above.
             let result = Box::pin(self.run_plain(owned.key, owned.timeout, &request)).await;
-            self.given_up(owned, next, &Reply::after(was_sent, result)?)
+            self.outcome_of_release(owned, next, &Reply::after(was_sent, result)?)
         }
     }
 
-    pub(super) fn given_up(
+    pub(super) fn outcome_of_release(
         &self,
         owned: Owned<'_>,
         next: Option<(&OwnerToken, Duration)>,

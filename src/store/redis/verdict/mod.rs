@@ -128,8 +128,8 @@ impl Verdict {
     ) -> Result<(), StoreError> {
         let (now, handshake) = (Clock::system().now(), router.connector().usual_handshake());
         let limit = MIN_TIMEOUT.max(attempt.timeout) + handshake;
-        let give_up = began + attempt.timeout + handshake.min(MAX_OVERRUN);
-        if self.start_question(now, limit, give_up) {
+        let give_up_at = began + attempt.timeout + handshake.min(MAX_OVERRUN);
+        if self.start_question(now, limit, give_up_at) {
             let (verdict, router, warned) = (Arc::clone(self), router.clone(), Arc::clone(warned));
             let key = attempt.key.clone();
             // The question has a task of its own, because its first caller may be dropped.
@@ -142,7 +142,7 @@ impl Verdict {
         }
         let mut state = self.state.subscribe();
         let wait_until = state.borrow().wait_until;
-        if let Some(until) = wait_until.map(|until| until.min(give_up)).filter(|until| now < *until) {
+        if let Some(until) = wait_until.map(|until| until.min(give_up_at)).filter(|until| now < *until) {
             drop(timeout(until.since(now), state.wait_for(|state| state.wait_until.is_none())).await);
         }
         self.unless_refused()
@@ -154,15 +154,15 @@ impl Verdict {
     }
 
     /// Returns `true` if the caller has to ask now.
-    fn start_question(&self, now: Moment, limit: Duration, give_up: Moment) -> bool {
+    fn start_question(&self, now: Moment, limit: Duration, give_up_at: Moment) -> bool {
         self.state.send_if_modified(|state| {
             let starts = state.is_due(now) && !self.has_passed();
             if starts {
                 // Behind a proxy that never answers `INFO`, a wait for each repeat would slow requests
                 // down forever.
                 let is_awaited = state.ask_at.is_none() || state.refusal.is_some();
-                state.wait_until = is_awaited.then_some(give_up);
-                // A question whose runtime ends or stalls records nothing, and must be replaced.
+                state.wait_until = is_awaited.then_some(give_up_at);
+                // A question whose runtime ends or is blocked records nothing, and must be replaced.
                 state.ask_at = Some(now + limit + PAUSE);
             }
             starts

@@ -49,7 +49,7 @@ pub(super) struct Pass<'a> {
     store: &'a dyn MeteredStore,
     pub(super) traces: Traces,
     /// The deadline for retries. By this time, the token will have expired on its own.
-    give_up: Moment,
+    give_up_at: Moment,
     /// `Some` if the token is probably in the store, or if its lock must stay held. The backlog
     /// counts such cleanups through this `Arc`. When too many cleanups are stuck on a dead cluster
     /// node, those with `None` give up first.
@@ -63,16 +63,16 @@ impl<'a> Pass<'a> {
         traces: Traces,
         started: Moment,
     ) -> Self {
-        let mut give_up = traces.stored_until.get().map_or(started, |until| until.max(started));
+        let mut give_up_at = traces.stored_until.get().map_or(started, |until| until.max(started));
         if traces.may_arrive || traces.is_in_flight {
-            give_up = give_up.max(started + cleanup.ttl);
+            give_up_at = give_up_at.max(started + cleanup.ttl);
         }
         if let Some(until) = cleanup.cooldown_end {
-            give_up = give_up.max(until.min(started + LONGEST_OUTAGE));
+            give_up_at = give_up_at.max(until.min(started + LONGEST_OUTAGE));
         }
         let is_stored = traces.is_stored() || cleanup.cooldown_end.is_some();
         let stored = is_stored.then(|| cleanup.engine.background.backlog().count_stored_token());
-        Self { cleanup, store, traces, give_up, stored }
+        Self { cleanup, store, traces, give_up_at, stored }
     }
 
     fn may_arrive(&self) -> bool {
@@ -187,7 +187,8 @@ impl<'a> Pass<'a> {
         // store executes the two in order. Give this release a long timeout: a reply proves that
         // the attempt is no longer in flight, which saves repeating ordinary releases for a whole
         // TTL.
-        let patient = Owned { timeout: self.give_up.since(self.cleanup.now()).max(owned.timeout), ..owned };
+        let patient =
+            Owned { timeout: self.give_up_at.since(self.cleanup.now()).max(owned.timeout), ..owned };
         let mut in_order = pin!(self.cleanup.engine.store.clean_up(patient, unanswered));
         let result = match timeout(owned.timeout, &mut in_order).await {
             Ok(result) => result,
@@ -309,13 +310,14 @@ impl<'a> Pass<'a> {
     async fn pause(&self, pause: Duration) {
         sleep(pause).await;
         let cleanup = self.cleanup;
-        while cleanup.now() < self.give_up && cleanup.engine.availability.fails_fast(cleanup.now()).is_some()
+        while cleanup.now() < self.give_up_at
+            && cleanup.engine.availability.fails_fast(cleanup.now()).is_some()
         {
             sleep(PROBE_EVERY).await;
         }
     }
 
-    /// Whether this cleanup should stop retrying, which normally happens at the `give_up` deadline.
+    /// Whether this cleanup should stop retrying, which normally happens at the `give_up_at` deadline.
     ///
     /// Cleanups stop early if thousands of them are stuck on a dead cluster node, delaying those
     /// for healthy nodes. Cleanups whose token was probably never stored give up first, and
@@ -327,6 +329,6 @@ impl<'a> Pass<'a> {
         let now = self.cleanup.now();
         let are_too_many =
             backlog.is_congested() && (self.stored.is_none() || backlog.has_many_stored_tokens());
-        now >= self.give_up || are_too_many && availability.fails_fast(now).is_none()
+        now >= self.give_up_at || are_too_many && availability.fails_fast(now).is_none()
     }
 }

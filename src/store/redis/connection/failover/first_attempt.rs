@@ -55,7 +55,7 @@ pub(crate) struct FirstAttempt<'a, C> {
     older: &'a [Weak<C>],
     /// The older connections that were waiting for a reply when the attempt was sent.
     waiting: Vec<(Weak<C>, ReplySnapshot, HomeRuntime)>,
-    give_up: Moment,
+    give_up_at: Moment,
 }
 
 impl<'a, C: Older> FirstAttempt<'a, C> {
@@ -70,15 +70,15 @@ impl<'a, C: Older> FirstAttempt<'a, C> {
         // Limit the wait for older connections to half of the timeout. At 60% of the timeout,
         // `Node::run` would resend the acquire attempt on a new connection, and the same wait would
         // start over there.
-        let give_up = Clock::system().now() + MAX_REPLY_WAIT.min(timeout / 2);
-        Self { opened_at, older, waiting: older.iter().filter_map(silence).collect(), give_up }
+        let give_up_at = Clock::system().now() + MAX_REPLY_WAIT.min(timeout / 2);
+        Self { opened_at, older, waiting: older.iter().filter_map(silence).collect(), give_up_at }
     }
 
     /// Waits briefly for the older connections' pending replies. If one of those connections stays
     /// unresponsive or was closed while in use, marks `server` as possibly replaced, which delays
     /// work under the new lock. Call this once the acquire attempt's reply has arrived.
     pub(crate) async fn end(self, server: &Server) {
-        let Self { opened_at, older, mut waiting, give_up } = self;
+        let Self { opened_at, older, mut waiting, give_up_at } = self;
         // Look for closed connections first, and read `server` second, so that no disconnect is
         // missed. Another thread may concurrently record a disconnect in `server` and then drop the
         // closed connection. In this order, we see either the connection or the record.
@@ -94,7 +94,7 @@ impl<'a, C: Older> FirstAttempt<'a, C> {
             if waiting.is_empty() || is_in_doubt {
                 break;
             }
-            if Clock::system().now() >= give_up {
+            if Clock::system().now() >= give_up_at {
                 server.suspect(opened_at, FailoverSign::Silent);
                 break;
             }
