@@ -6,7 +6,7 @@
 
 #[path = "servers/store/over_tcp.rs"]
 mod over_tcp;
-#[path = "memory/lock/background/runtimes.rs"]
+#[path = "memory/lock/engine/background/runtimes.rs"]
 mod runtimes;
-#[path = "servers/lock/background/runtimes.rs"]
+#[path = "servers/lock/engine/background/runtimes.rs"]
 mod runtimes_on_redis;

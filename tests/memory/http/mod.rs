@@ -6,4 +6,3 @@ mod layer;
 mod rejection;
 mod request;
 mod serve_until;
-mod unread;

@@ -1,10 +1,5 @@
-//! The lock engine without HTTP.
+//! Locks without HTTP.
 
-mod background;
-mod claim;
-mod hold;
-pub(crate) mod work;
+mod engine;
 mod locker;
-mod outage;
-mod refusals;
-mod table;
+pub(crate) mod work;

@@ -1,6 +1,6 @@
 //! The tower layer.
 
+mod body;
 mod layer;
 mod request;
-mod unread;
 mod with_and_without;

@@ -1,9 +1,4 @@
-//! The lock engine without HTTP.
+//! Locks without HTTP.
 
-mod background;
-mod claim;
-mod hold;
+mod engine;
 mod locker;
-mod outage;
-mod refusals;
-mod table;

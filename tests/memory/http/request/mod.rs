@@ -13,4 +13,5 @@ mod random;
 mod release_with_limit;
 mod work_after_loss;
 mod after_the_response;
+mod response_body;
 mod response_head;

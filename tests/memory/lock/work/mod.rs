@@ -8,4 +8,5 @@ mod handles;
 mod permits;
 mod detached;
 mod spawned;
+mod token_of_running_work;
 mod truthful_errors;

@@ -2,4 +2,3 @@
 
 mod release;
 mod renewal;
-mod token_of_running_work;
