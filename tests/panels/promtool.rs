@@ -109,7 +109,7 @@ pub(crate) fn assert_empty(service: &Service, queries: &[String]) {
     fs::write(&file, test.to_string()).unwrap();
     // With the default GOGC, promtool spends much of its time collecting garbage.
     let output = output_of(Command::new("promtool").args(["test", "rules", &file]).env("GOGC", "800"));
-    let report = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    let report = String::from_utf8_lossy_owned([output.stdout, output.stderr].concat());
     let wrong: Vec<_> = report.lines().filter_map(|line| line.trim().strip_prefix("got: ")).collect();
     assert!(wrong.is_empty(), "`promtool test rules {file}` found:\n{}", wrong.join("\n"));
     assert!(output.status.success(), "{report}");

@@ -3,7 +3,7 @@
 
 # The release that must run beside this code, as in a rolling upgrade.
 # shellcheck disable=SC2034 # for outside.sh
-last_release=f1b9f4deca5ac071c0b08b50f8b35ac0e768ed8e # 0.4.0
+last_release=007c50719ba7e70e31b8cc09dae909aa81542a59 # 0.4.1
 # The linters skip the files of this commit, which are older than the step `scripts`.
 first_commit=e6190f87965b3fe5e49b5125cddcdc1686648f3e
 # Most tests wait most of the time, so more of them run at once than there are cores.

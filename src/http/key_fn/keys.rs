@@ -128,7 +128,7 @@ impl Keys {
     ///
     /// ```rs
     /// async fn note_key(State(db): State<Db>, Path(name): Path<String>) -> Result<Keys, StatusCode> {
-    ///     let id = name.strip_suffix(".txt").unwrap_or(&name);
+    ///     let id = name.trim_suffix(".txt");
     ///     let id: u64 = id.parse().map_err(|_| StatusCode::NOT_FOUND)?;
     ///     let note = db.note(id).await.ok_or(StatusCode::NOT_FOUND)?;
     ///     let keys = if note.is_read_once { Keys::new(lock_key!("note", id)) } else { Keys::unlocked() };

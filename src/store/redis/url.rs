@@ -83,10 +83,7 @@ pub(super) fn unwrapped(value: &str) -> &str {
     let value = value
         .trim_matches(|c: char| c.is_whitespace() || c.is_control() || matches!(c, '\u{feff}' | '\u{200b}'));
     let quotes = [('"', '"'), ('\'', '\''), ('`', '`'), ('“', '”'), ('‘', '’')];
-    quotes
-        .iter()
-        .find_map(|&(open, close)| value.strip_prefix(open)?.strip_suffix(close))
-        .map_or(value, str::trim)
+    quotes.iter().find_map(|&(open, close)| value.strip_circumfix(open, close)).map_or(value, str::trim)
 }
 
 struct Parts<'a> {

@@ -75,7 +75,7 @@ fn parse_sample(line: &str) -> Sample {
             let (label, after) = rest.split_once("=\"").unwrap_or_else(|| bad());
             let (value, after) = quoted(after).unwrap_or_else(|| bad());
             labels.insert(label.trim().to_owned(), value);
-            rest = after.strip_prefix(',').unwrap_or(after);
+            rest = after.trim_prefix(',');
         }
         rest = &rest[1..];
     }

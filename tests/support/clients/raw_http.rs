@@ -49,7 +49,7 @@ impl RawRequest {
         let mut rest = Vec::new();
         let read = within("the server to close", secs(60), self.0.read_to_end(&mut rest)).await;
         read.expect("the server closes without a reset");
-        String::from_utf8_lossy(&rest).into_owned()
+        String::from_utf8_lossy_owned(rest)
     }
 
     /// Reads until the server has sent this text, and leaves the connection open.

@@ -50,7 +50,7 @@ fn check_with(library: &Path, statements: &str) -> Result<(), String> {
     rustc.arg(format!("--extern=test_support={}", library.with_extension("rmeta").display()));
     let output = output_of(&mut rustc);
     fs::remove_dir_all(folder).unwrap();
-    if output.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&output.stderr).into_owned()) }
+    if output.status.success() { Ok(()) } else { Err(String::from_utf8_lossy_owned(output.stderr)) }
 }
 
 fn entries(folder: PathBuf) -> impl Iterator<Item = PathBuf> {

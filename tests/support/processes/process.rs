@@ -32,7 +32,7 @@ pub fn output_of_this_test() -> Option<String> {
     alone.args(["--nocapture", "--include-ignored", "--exact", std::thread::current().name().unwrap()]);
     alone.env("TEST_ALONE", "1");
     let Output { stdout, stderr, .. } = output_of(&mut alone);
-    Some(String::from_utf8_lossy(&[stdout, stderr].concat()).into_owned())
+    Some(String::from_utf8_lossy_owned([stdout, stderr].concat()))
 }
 
 /// Like [`output_of`], with another time limit.

@@ -10,7 +10,7 @@ pub(crate) fn markdown(page: &Path) -> String {
         return text;
     }
     let comments = text.lines().filter_map(|line| line.trim_start().strip_prefix("///"));
-    comments.map(|line| line.strip_prefix(' ').unwrap_or(line)).collect::<Vec<_>>().join("\n")
+    comments.map(|line| line.trim_prefix(' ')).collect::<Vec<_>>().join("\n")
 }
 
 /// The language and the text of each block of code, each line of TOML, and each span of inline code.

@@ -208,7 +208,7 @@ pub(crate) fn is_declined(error: &StoreError, command: &str) -> bool {
         // In "service is not available", the words are about something other than the command.
         (StoreErrorKind::Server, Some(text)) => {
             let names_command = text.contains("command") || text.contains(command);
-            let text = text.strip_prefix("err ").unwrap_or(&text);
+            let text = text.trim_prefix("err ");
             REFUSALS.iter().any(|words| text == *words || names_command && text.contains(words))
         }
         _ => false,

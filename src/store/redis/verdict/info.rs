@@ -32,7 +32,7 @@ impl Info {
     fn of(reply: Value) -> Self {
         Self(match reply {
             // A path, such as that of the configuration, can contain any bytes.
-            Value::BulkString(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
+            Value::BulkString(bytes) => String::from_utf8_lossy_owned(bytes),
             other => from_redis_value(other).unwrap_or_default(),
         })
     }

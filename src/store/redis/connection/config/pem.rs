@@ -55,7 +55,7 @@ fn cause(pem: &str, wanted: &str, error: &Error) -> String {
     /// this length. A file name passed by mistake can look like base64 too, but is usually shorter.
     const LINE: usize = 64;
     let is_base64 = |c: char| c.is_ascii_alphanumeric() || "+/=\n".contains(c);
-    let label = pem.lines().find_map(|line| line.strip_prefix(BEGIN)?.strip_suffix("-----"));
+    let label = pem.lines().find_map(|line| line.strip_circumfix(BEGIN, "-----"));
     match (error, label) {
         (Error::NoItemsFound, Some(label)) => format!("contains {label:?} instead of {wanted:?}"),
         _ if pem.contains("-----") => "is damaged PEM: a part is missing or was changed".to_owned(),

@@ -118,7 +118,7 @@ async fn later_requests_do_not_proceed_if_the_store_stalls_for_560_ms() {
 
 fn peak_memory_in_mib() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
-    let kib = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.strip_suffix("kB")).unwrap();
+    let kib = status.lines().find_map(|line| line.strip_circumfix("VmHWM:", "kB")).unwrap();
     kib.trim().parse::<u64>().unwrap() / 1024
 }
 
