@@ -118,5 +118,9 @@ async fn orders_without_the_queue_answers_409_and_200_without_naming_a_queue() {
     assert_eq!(orders.ship("42", 0).await.status, StatusCode::CONFLICT);
     orders.ship("43", 0).await.shipped();
     monitor.catch_up(&redis).await;
-    assert_eq!(monitor.naming("orders:queue:"), []);
+    assert!(!monitor.naming("orders:order:42").is_empty());
+    assert_eq!(
+        ["42", "43"].map(|id| monitor.naming(&format!("orders:queue:{{orders:order:{id}}}")).len()),
+        [0, 0]
+    );
 }

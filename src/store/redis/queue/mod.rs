@@ -152,18 +152,20 @@ impl Queue {
         waiter.is_some_and(|waiter| self.is_off || self.slowness.polls(waiter, now))
     }
 
-    /// Why a waiter's attempt was only a poll.
-    pub(super) fn cause_of_poll(&self) -> Suspension {
-        if self.is_off { Suspension::Off } else { Suspension::SlowProcess }
+    /// What the refusal of a `SET` tells its caller about waiting.
+    pub(super) fn suspension_after_set(&self, is_poll: bool) -> Option<Suspension> {
+        if self.is_off { Some(Suspension::Off) } else { is_poll.then_some(Suspension::SlowProcess) }
     }
 
-    /// Why a waiter's script did not use the queue, unless the server rejects its scripts.
-    pub(super) fn suspension(&self) -> Option<Suspension> {
+    /// What the refusal of a script tells its caller about waiting. If the queue is off, this does not depend
+    /// on `attempt.waiter`: a key that a call tries ahead of its turn has none, and is awaited afterwards.
+    pub(super) fn suspension(&self, attempt: &Attempt<'_>) -> Option<Suspension> {
         if self.is_off {
             return Some(Suspension::Off);
         }
         let is_confirmed = || self.overload.is_confirmed(Clock::system().now());
-        self.is_suspended().then(|| if is_confirmed() { Suspension::Overload } else { Suspension::Stall })
+        let is_suspended = attempt.waiter.is_some() && self.is_suspended();
+        is_suspended.then(|| if is_confirmed() { Suspension::Overload } else { Suspension::Stall })
     }
 
     fn is_suspended(&self) -> bool {

@@ -44,9 +44,11 @@ impl RedisStore {
         self.get.worked();
         let took = self.queue.note_reply(&reply, budget.started);
         match note_if_unanswered(&attempt, &reply, reply.set(attempt.token))? {
-            Set::Decided(Acquire::Held(mut holder)) if is_poll => {
-                self.queue.note_held(&attempt, &reply, took);
-                holder.suspension = Some(self.queue.cause_of_poll());
+            Set::Decided(Acquire::Held(mut holder)) => {
+                if is_poll {
+                    self.queue.note_held(&attempt, &reply, took);
+                }
+                holder.suspension = self.queue.suspension_after_set(is_poll);
                 Ok(Acquire::Held(holder))
             }
             Set::Decided(acquire) => Ok(acquire),
@@ -146,7 +148,7 @@ impl RedisStore {
     ) -> Result<Result<usize, Holder>, StoreError> {
         let mut place = note_if_unanswered(attempt, reply, reply.place(places))?;
         if let Err(holder) = &mut place {
-            holder.suspension = attempt.waiter.and_then(|_| self.queue.suspension());
+            holder.suspension = self.queue.suspension(attempt);
         }
         Ok(place)
     }

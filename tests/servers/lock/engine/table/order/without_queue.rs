@@ -12,7 +12,6 @@ use test_support::front::{Verdict, front};
 use test_support::instances::{Arrivals, instance, instance_on, take_turn};
 use test_support::lockers::{builder_on, ttl_and_wait};
 use test_support::proxy::Proxy;
-use test_support::redis_monitor::{Command, Monitor};
 use test_support::redis_server::RedisServer;
 use test_support::rounds::check_in_one_of_four_rounds;
 use test_support::running::{Running, ends};
@@ -36,15 +35,6 @@ mod contract {
     tower_redis_lock::store_contract!(make_store);
 }
 
-/// What clients have sent for the key `k`, without the commands of their scripts.
-fn sent(monitor: &Monitor) -> Vec<Command> {
-    monitor.naming("p:k").into_iter().filter(|command| command.from != "lua").collect()
-}
-
-fn names(monitor: &Monitor) -> Vec<String> {
-    sent(monitor).into_iter().map(|command| command.words[0].clone()).collect()
-}
-
 fn wait_for(locker: Locker, keys: Vec<LockKey>) -> Running<()> {
     Running::start(async move { locker.with_locks(&keys, async |_| {}).await.unwrap() })
 }
@@ -57,7 +47,7 @@ async fn waiter_behind_a_hold_of_20_s_sends_under_100_polls_and_nothing_else() {
     let waiter = wait_for(polling(&redis.url()), vec![key("k")]);
     sleep(secs(20)).await;
     monitor.catch_up(&redis).await;
-    let names = names(&monitor);
+    let names: Vec<_> = monitor.naming("p:k").into_iter().map(|command| command.words[0].clone()).collect();
     assert!(names.as_chunks().0.iter().all(|poll| *poll == ["SET", "GET", "PTTL"]), "{names:?}");
     assert!((5..100).contains(&(names.len() / 3)), "{} polls", names.len() / 3);
     assert!(!redis.calls().await.contains_key("client|tracking"));
@@ -85,14 +75,14 @@ async fn no_kind_of_waiter_and_no_release_names_a_queue_or_watches_the_awaited_k
             }),
             _ => wait_for(locker, vec![key("k")]),
         };
-        eventually("several attempts", secs(60), async || sent(&monitor).len() >= 12).await;
+        eventually("several attempts", secs(60), async || monitor.naming("p:k").len() >= 12).await;
         // A watch reads the key on a connection of its own.
-        let commands = sent(&monitor);
+        let commands = monitor.naming("p:k");
         assert!(commands.iter().all(|command| command.from == commands[0].from), "{way}: {commands:?}");
         let () = redis.command(&["DEL", "p:k"]).await;
         waiter.end().await;
         monitor.catch_up(&redis).await;
-        assert_eq!((monitor.naming("p:queue:"), redis.get("p:k").await), (vec![], None), "{way}");
+        assert_eq!((monitor.naming("p:queue:{p:k}"), redis.get("p:k").await), (vec![], None), "{way}");
     }
 }
 
@@ -129,8 +119,9 @@ async fn requests_of_one_process_keep_their_order_and_get_the_lock_by_handover()
         let () = redis.command(&["DEL", "p:k"]).await;
         arrivals.ran_in_order().await?;
         monitor.catch_up(&redis).await;
-        // After half a second, the process would pause for other clients.
-        match monitor.commands_on("SET", "p:k").iter().filter(|command| command.from == "lua").count() {
+        // Only a handover overwrites the key. After half a second, the process would pause for other clients.
+        let sets = monitor.commands_on("SET", "p:k");
+        match sets.iter().filter(|set| !set.words.iter().any(|word| word == "NX")).count() {
             4 => Ok(()),
             handovers => Err(format!("{handovers} handovers")),
         }
