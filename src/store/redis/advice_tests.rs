@@ -262,6 +262,22 @@ fn command_that_a_proxy_could_not_forward_counts_as_not_sent() {
     }
 }
 
+#[test]
+fn unreachable_announced_address_is_first_said_to_be_down_at_each_stage() {
+    use Stage::{Credentials, Dns, Greeting, PlainGreeting, Socket, Start, Tls};
+    for kind in [StoreErrorKind::Connect, StoreErrorKind::Timeout] {
+        let error = crate::store::StoreError::new(kind, "no answer");
+        let is_down = |stage: Stage, is_announced| {
+            let advice = stage.advice(&error, is_announced).unwrap_or_default();
+            advice.starts_with("the master may be down or failing over")
+        };
+        for stage in [Start, Dns, Socket, Tls, PlainGreeting, Greeting] {
+            assert!(is_down(stage, true) && !is_down(stage, false), "{stage:?}");
+        }
+        assert!(!is_down(Credentials, true));
+    }
+}
+
 /// An error of the operating system under other words than those of this machine's C library.
 #[derive(Debug)]
 struct Reworded(io::Error);

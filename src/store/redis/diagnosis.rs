@@ -7,6 +7,7 @@ use parking_lot::Mutex;
 use redis::ConnectionAddr;
 
 use super::connection::open::connector::{Connector, ON_REPLICA};
+use super::connection::open::stage::MAY_BE_DOWN;
 use super::protocol::classify::out_of_files;
 use super::routing::router::Router;
 use crate::log;
@@ -81,6 +82,9 @@ pub(super) fn advice(error: &StoreError) -> &'static str {
         }
         (Server, _, Some(Step::SelectingDatabase | Step::FindingMaster)) => {
             "Check the scheme, the database and the master name of the URL."
+        }
+        (Connect | Timeout, ..) if error.to_string().contains(MAY_BE_DOWN) => {
+            "Repeat the check after the failover. If none takes place, check the master and the network."
         }
         (Connect | Timeout | Protocol, ..) => {
             "Check the scheme, host and port of the URL, the network, and the servers behind a proxy."

@@ -134,7 +134,7 @@ impl Connector {
         let has_worked = stage > Stage::Socket && self.shared.fastest_handshake.lock().is_some();
         let stage = if has_worked { Stage::Greeting } else { stage };
         let advice = stage.advice(&error, self.announced.is_some());
-        error.in_step(&format!("connecting to {}", self.name(stage))).with_advice(advice)
+        error.in_step(&format!("connecting to {}", self.name(stage))).with_advice(advice.as_deref())
     }
 
     /// Returns two choices for the first commands on a connection: the preferred greeting, and a

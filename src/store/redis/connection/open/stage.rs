@@ -11,6 +11,9 @@ use crate::clock::{Clock, Moment};
 use crate::store::redis::protocol::classify::{is_full, out_of_files};
 use crate::store::{Step, StoreError, StoreErrorKind};
 
+/// Begins the advice for an address that a sentinel or a cluster has announced.
+pub(crate) const MAY_BE_DOWN: &str = "the master may be down or failing over";
+
 /// A step in opening a connection. If a command times out while it still waits for its connection,
 /// the step is attached to the error as its source.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -35,8 +38,22 @@ impl Stage {
         error.origin()?.downcast_ref().copied()
     }
 
-    /// Returns a hint, but only one that explains `error`.
-    pub(crate) fn advice(self, error: &StoreError, is_announced: bool) -> Option<&'static str> {
+    /// Returns the likely causes of `error`. Sentinels and clusters announce a failed master until
+    /// they have replaced it, so that cause comes before any mistake in the settings.
+    pub(crate) fn advice(self, error: &StoreError, is_announced: bool) -> Option<String> {
+        let hint = self.hint(error, is_announced);
+        let is_unreachable = matches!(error.kind(), StoreErrorKind::Connect | StoreErrorKind::Timeout)
+            && self != Self::Credentials
+            && !names_its_cause(error);
+        if !(is_announced && is_unreachable) {
+            return hint.map(str::to_owned);
+        }
+        let otherwise = hint.map(|hint| format!(". If the error persists: {hint}")).unwrap_or_default();
+        Some(format!("{MAY_BE_DOWN}, so try again{otherwise}"))
+    }
+
+    /// Returns a hint at the settings, but only one that explains `error`.
+    fn hint(self, error: &StoreError, is_announced: bool) -> Option<&'static str> {
         use StoreErrorKind::{Connect, NoPermission, Protocol, Server, Timeout, Tls};
         let says = |words| error.to_string().contains(words);
         let is_select = error.step() == Some(Step::SelectingDatabase);
@@ -71,10 +88,7 @@ impl Stage {
             (_, NoPermission | Server) if is_select && !says("DENIED") => {
                 "the server may have only database 0: remove the database number from the URL"
             }
-            // These errors name their cause, which is neither the address nor the scheme.
-            (_, Connect) if is_full(error) || says("after the reply") || out_of_files(error).is_some() => {
-                return None;
-            }
+            (_, Connect) if names_its_cause(error) => return None,
             // twemproxy closes the connection after `SELECT`, as a port with TLS does.
             (Self::PlainGreeting, Connect) if is_select => {
                 "if this port requires TLS, write rediss://; a proxy may have only database 0"
@@ -85,8 +99,8 @@ impl Stage {
                  the application waits for"
             }
             (Self::Dns, Connect | Timeout) if is_announced => {
-                "DNS has not resolved this host name, which Sentinel or the cluster announced; use \
-                 `map_address` to map it to a reachable address"
+                "DNS has not resolved this host name, which Sentinel or the cluster announced; \
+                 translate it with `map_address`"
             }
             (Self::Dns, Connect | Timeout) => "DNS has not resolved the name of the host",
             (Self::Start | Self::Socket, Connect | Timeout) if is_announced => {
@@ -102,6 +116,11 @@ impl Stage {
             _ => return None,
         })
     }
+}
+
+/// Whether `error` names its cause, which is neither the address nor the scheme.
+fn names_its_cause(error: &StoreError) -> bool {
+    is_full(error) || error.to_string().contains("after the reply") || out_of_files(error).is_some()
 }
 
 impl fmt::Display for Stage {
