@@ -1,16 +1,20 @@
-//! Lists stored keys, for operators.
+//! Lists stored keys for operators, and finds out whether that list can be trusted.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use futures_util::future::try_join_all;
 use futures_util::stream::{self, BoxStream, StreamExt};
 use redis::{Value, from_redis_value};
 use tokio::time::sleep;
 
 use super::check::StartupCheck;
+use super::commands;
+use super::connection::link::Link;
+use super::protocol::classify::is_split;
 use super::protocol::request::{Command, Request};
-use super::protocol::topology::{Address, shard};
+use super::protocol::topology::shard;
 use super::routing::cluster::Cluster;
 use super::routing::router::Router;
 use super::store::RedisStore;
@@ -24,6 +28,8 @@ const SCAN_COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 const REDIRECT_CHECK_EVERY: Duration = Duration::from_millis(100);
 /// The cursor with which `SCAN` begins, and which Redis returns with the last page.
 const START: &str = "0";
+/// How many times the scan of one master may start again. A failover needs one or two new starts.
+const MOST_RESTARTS: u8 = 3;
 
 const NO_SCAN: &str = "a proxy such as twemproxy or Envoy has no SCAN: use the URL of each server behind it";
 const JOINED: &str =
@@ -31,20 +37,32 @@ const JOINED: &str =
 
 type Pages<'a> = BoxStream<'a, Result<Vec<LockKey>, StoreError>>;
 
+/// How far the scan of one master is.
+struct Position {
+    cursor: String,
+    /// The connection over which the cursor came. While this handle exists, no other connection can
+    /// get the same address in memory.
+    link: Weak<Link>,
+    restarts: u8,
+}
+
 impl RedisStore {
     /// Returns the keys that start with `prefix`, collected from all masters and sorted. To inspect
     /// a key, pass it to [`LockStore::holder`](crate::LockStore::holder). Do not pass it to a
     /// `Locker`, which would add the prefix a second time.
     ///
     /// This method is meant for admin tools, because it iterates over the whole database. In a
-    /// cluster, it may miss keys whose slot is being migrated.
+    /// cluster, it may miss keys whose slot is being migrated, even to a master that has no slot yet.
+    ///
+    /// If a page comes over another connection, as after a failover, the scan of that master starts
+    /// again. A proxy that switches servers without closing its connections can still hide keys.
     ///
     /// # Errors
     ///
-    /// Fails if a master is unavailable, if the Redis user may not run `SCAN`, or if a proxy does
-    /// not forward `SCAN` to exactly one server. A service's Redis user normally lacks the `SCAN`
-    /// permission. To get the keys of the other masters if one is unavailable, use
-    /// [`scan_masters`](Self::scan_masters).
+    /// Fails if a master is unavailable, if its connection changes more than three times, if the Redis
+    /// user may not run `SCAN`, or if a proxy does not forward `SCAN` to exactly one server. A service's
+    /// Redis user normally lacks the `SCAN` permission. To get the keys of the other masters if one is
+    /// unavailable, use [`scan_masters`](Self::scan_masters).
     ///
     /// # Cancel safety
     ///
@@ -112,51 +130,117 @@ impl RedisStore {
     /// After one master has timed out, an admin tool can skip its other keys instead of waiting for each.
     pub fn master_of(&self, key: &LockKey) -> Option<String> {
         self.router.cluster()?;
-        self.address_of(key).map(|(host, port)| format!("{host}:{port}"))
+        let [server] = &self.router.servers_of(std::slice::from_ref(key))[..] else { return None };
+        server.address().map(|(host, port)| format!("{host}:{port}"))
     }
 
-    /// The address that a cluster or the sentinels have announced for the master of `key`.
-    fn address_of(&self, key: &LockKey) -> Option<Address> {
-        let [server] = &self.router.servers_of(std::slice::from_ref(key))[..] else { return None };
-        server.address().cloned()
+    /// Returns those [`places`](LockKey::places) of a semaphore that have a value of any type, in
+    /// their order. The places have the prefix, as in the result of [`scan`](Self::scan).
+    ///
+    /// Redis does not record a semaphore's limit, so an admin tool has to pass `key.at_most(NonZeroU8::MAX)`.
+    /// All places cost one script, and need no `SCAN`. If a slot migration or a proxy does not allow
+    /// that script, each place costs one.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the master of the key is unavailable, or does not reply within 5 s.
+    ///
+    /// # Cancel safety
+    ///
+    /// The future can be dropped at any time.
+    pub async fn held_places(&self, prefix: &str, key: &LockKey) -> Result<Vec<LockKey>, StoreError> {
+        use StoreErrorKind::{Moved, Server};
+        let places = key.prefixed(prefix.as_bytes()).places();
+        match self.held_among(&places).await {
+            Err(error) if is_split(&error) || matches!(error.kind(), Moved | Server) => {
+                Ok(try_join_all(places.chunks(1).map(|place| self.held_among(place))).await?.concat())
+            }
+            held => held,
+        }
+    }
+
+    async fn held_among(&self, places: &[LockKey]) -> Result<Vec<LockKey>, StoreError> {
+        let reply = self.router.run(&places[0], SCAN_COMMAND_TIMEOUT, &commands::held_places(places)).await?;
+        if reply.answer().len() != places.len() {
+            return Err(reply.unexpected("an answer"));
+        }
+        let held = places.iter().zip(reply.answer()).filter(|(_, is_held)| **is_held == Value::Int(1));
+        Ok(held.map(|(place, _)| place.clone()).collect())
+    }
+
+    /// Checks that the store's reads have not come from a replica that is cut off from its master. Such
+    /// a server answers each read, but lacks the current locks. Call this method after the reads. Unless
+    /// the server has said in its handshake that it is a replica, no command is sent.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the server is a replica, and does not confirm by `INFO` that its link to the master is up.
+    ///
+    /// # Cancel safety
+    ///
+    /// The future can be dropped at any time.
+    pub async fn check_replica_link(&self) -> Result<(), StoreError> {
+        // With Sentinel or in a cluster, the store reads only from masters.
+        let Router::One(server, ..) = &self.router else { return Ok(()) };
+        if !self.router.is_one_address() || !server.connector().is_replica() {
+            return Ok(());
+        }
+        let request = Request::new(Command::Queries(&[&["INFO", "replication"]]));
+        let reply = server.run(SCAN_COMMAND_TIMEOUT, &request).await;
+        let reply = reply.map_err(|error| error.in_step("asking a replica for its link to the master"))?;
+        let info: String = from_redis_value(reply.value).unwrap_or_default();
+        if info.lines().any(|line| matches!(line, "master_link_status:up" | "role:master")) {
+            return Ok(());
+        }
+        Err(StoreError::new(StoreErrorKind::ReadOnly, "the server is a replica without a link to its master"))
     }
 
     /// Scans the master that owns the key `of_master`.
     fn pages(&self, of_master: LockKey, prefix: &str) -> Pages<'_> {
         let literal = |c: char| if "*?[]\\".contains(c) { format!("\\{c}") } else { c.to_string() };
         let pattern = prefix.chars().map(literal).collect::<String>() + "*";
-        // The state is the next cursor, and the server that has returned it.
-        let next_page = move |state: Option<(String, Option<Address>)>| {
+        let next_page = move |position: Option<Position>| {
             let (of_master, pattern) = (of_master.clone(), pattern.clone());
             async move {
-                let Some((cursor, earlier)) = state else { return Ok(None) };
-                let (next, keys) = self.page(&of_master, &pattern, &cursor).await?;
-                let server = self.address_of(&of_master);
-                // After a failover, the cursor of the former master would skip keys of the new one.
-                if cursor != START && server != earlier {
-                    return Ok(Some((keys, Some((START.to_owned(), server)))));
-                }
-                Ok(Some((keys, (next != START).then_some((next, server)))))
+                let Some(position) = position else { return Ok(None) };
+                self.page(&of_master, &pattern, position).await.map(Some)
             }
         };
-        stream::try_unfold(Some((START.to_owned(), None)), next_page).boxed()
+        let start = Position { cursor: START.to_owned(), link: Weak::new(), restarts: 0 };
+        stream::try_unfold(Some(start), next_page).boxed()
     }
 
-    /// Returns the next cursor, and the keys of one `SCAN`.
+    /// Returns the keys of one `SCAN`, and the position of the next page if there is one.
     async fn page(
         &self,
         of_master: &LockKey,
         pattern: &str,
-        cursor: &str,
-    ) -> Result<(String, Vec<LockKey>), StoreError> {
+        Position { cursor, link: earlier, restarts }: Position,
+    ) -> Result<(Vec<LockKey>, Option<Position>), StoreError> {
         // Each `SCAN` examines about 1,000 keys, which blocks Redis for only about a millisecond.
-        let scan = ["SCAN", cursor, "MATCH", pattern, "COUNT", "1000"];
+        let scan = ["SCAN", &cursor, "MATCH", pattern, "COUNT", "1000"];
         let reply =
             self.router.run(of_master, SCAN_COMMAND_TIMEOUT, &Request::new(Command::Queries(&[&scan]))).await;
-        let reply = reply.map_err(|error| self.scan_error(error))?;
-        let (next, found): (String, Vec<Vec<u8>>) = from_redis_value(reply.value.clone())
-            .map_err(|_| self.scan_error(reply.unexpected("a reply")))?;
-        Ok((next, found.into_iter().filter_map(LockKey::stored).collect()))
+        // After a page has arrived, the cause of an error is neither a permission nor a proxy.
+        let is_first = cursor == START && restarts == 0;
+        let explain =
+            |error: StoreError| if is_first { self.scan_error(error) } else { error.in_step("SCAN") };
+        let reply = reply.map_err(explain)?;
+        let (next, found): (String, Vec<Vec<u8>>) =
+            from_redis_value(reply.value.clone()).map_err(|_| explain(reply.unexpected("a reply")))?;
+        let keys = found.into_iter().filter_map(LockKey::stored).collect();
+        let link = Arc::downgrade(&reply.link);
+        if cursor == START || link.ptr_eq(&earlier) {
+            return Ok((keys, (next != START).then_some(Position { cursor: next, link, restarts })));
+        }
+        // Another connection can lead to another server, even at the same address. Each server has
+        // its own order of keys, so the cursor of the former one would skip some.
+        if restarts == MOST_RESTARTS {
+            let message = "SCAN failed: the connection changed in each of its tries, so keys may be missing \
+                (try again after the failover, or use the address of the master instead of a proxy)";
+            return Err(StoreError::new(StoreErrorKind::Connect, message));
+        }
+        Ok((keys, Some(Position { cursor: START.to_owned(), link, restarts: restarts + 1 })))
     }
 
     /// Returns one key for each master. `SCAN` has no key of its own, so the router needs these

@@ -38,6 +38,7 @@ fn calls(script: &str) -> &'static [(&'static str, &'static str)] {
         "hand_over" => &[("lock", "ours next 30000")],
         "fence" => &[("lock free", "ours 10000"), ("lock counter", "ours 10000")],
         "holder" => &[("lock", "")],
+        "held_places" => &[("lock taken free", "")],
         "probe" => &[("free", "ours 1"), ("lock free", "ours 500")],
         _ => panic!("add calls of {script}.lua"),
     }
