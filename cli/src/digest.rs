@@ -1,16 +1,17 @@
 //! The digest that logs show instead of a key, and the command `locks digest`.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
 use tower_redis_lock::{LockKey, MemoryStore};
 
 use crate::escapes::{from_url, readings};
-use crate::length::is_too_long;
+use crate::length::{TOO_LONG, is_too_long};
+use crate::options::refuse;
 use crate::output::{errln, outln};
-use crate::pasted::keys_in;
+use crate::pasted::{keys_in, words_in};
 use crate::prefix::Prefix;
 use crate::redis::Redis;
-use crate::spellings::without;
 use crate::text::{key_text, name_invisible, other_key_text};
 use crate::{Result, Status};
 
@@ -18,7 +19,7 @@ use crate::{Result, Status};
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Digest {
     /// 16 hexadecimal digits. All places of a semaphore have the same.
-    digits: String,
+    pub(crate) digits: String,
     place: Option<u8>,
 }
 
@@ -28,17 +29,18 @@ impl Digest {
 
     /// The digest of a key that Redis has below the prefix.
     pub(crate) fn of(redis: &Redis, key: &LockKey) -> Self {
-        let stored = [redis.prefix.as_bytes(), key.as_bytes()].concat();
+        let stored = redis.prefix.stored(key);
         let place = as_place(&stored).and_then(|(whole, number)| Some((redis.prefix.strip(whole)?, number)));
         let (whole, place) = place.map_or((key.clone(), None), |(whole, number)| (whole, Some(number)));
         Self { digits: redis.locker.shown_key(&whole), place }
     }
 
-    /// Reads a digest, which may be copied from a log together with the name of its field.
-    pub(crate) fn parse(text: &[u8]) -> Option<Self> {
-        let is_padding = |c: char| c.is_whitespace() || "\"'=:,".contains(c);
-        let text = str::from_utf8(text).ok()?.trim_matches(is_padding);
-        let text = text.trim_start_matches("key").trim_start_matches(is_padding);
+    /// Each word of `text` that has the form of a digest.
+    pub(crate) fn all_in(text: &LockKey) -> BTreeSet<Self> {
+        words_in(text).iter().filter_map(|word| Self::parse(word)).collect()
+    }
+
+    pub(crate) fn parse(text: &str) -> Option<Self> {
         let (digits, place) = match text.split_once('/') {
             Some((digits, number)) => (digits, Some(number.parse().ok()?)),
             None => (text, None),
@@ -91,10 +93,13 @@ pub(crate) fn digest(prefix: &Prefix, key: &LockKey) -> Result<Status> {
     let locker = prefix.locker(MemoryStore::new()).build()?;
     let digest_of =
         |other: &LockKey| format!("digest of {} is {}", other_key_text(key, other), locker.shown_key(other));
-    let inner = keys_in(key);
-    let inner_keys = inner.iter().filter(|inner| Digest::parse(inner.as_bytes()).is_none()).cloned();
-    for reading in readings(key).into_iter().chain(inner_keys) {
-        let bare = without(prefix, &reading).unwrap_or_else(|| reading.clone());
+    let (digests, inner) = (Digest::all_in(key), keys_in(key, prefix));
+    let texts = [readings(key), inner].concat();
+    if digests.is_empty() && texts.iter().all(|text| is_too_long(&prefix.removed_from(text))) {
+        refuse(TOO_LONG);
+    }
+    for reading in texts.into_iter().filter(|text| Digest::parse(&text.to_string()).is_none()) {
+        let bare = prefix.removed_from(&reading);
         if reading != *key {
             errln!("If a log or redis-cli added the escapes or quotes, the {}", digest_of(&bare));
         } else if bare != *key {
@@ -107,21 +112,18 @@ pub(crate) fn digest(prefix: &Prefix, key: &LockKey) -> Result<Status> {
         }
     }
     if let Some(decoded) = from_url(key) {
-        errln!(
-            "If the id is copied from a URL, the {}",
-            digest_of(&without(prefix, &decoded).unwrap_or(decoded))
-        );
+        errln!("If the id is copied from a URL, the {}", digest_of(&prefix.removed_from(&decoded)));
     }
     if key.as_bytes().iter().filter(|byte| **byte == b':').count() > 1 {
         errln!("If a part of the key contains a colon, write it as %3A, or use `locks show`.");
     }
-    if is_too_long(without(prefix, key).as_ref().unwrap_or(key)) {
+    if is_too_long(&prefix.removed_from(key)) {
         errln!(
             "As it is written, the key has over 256 bytes. A service shortens it, and logs another digest."
         );
     }
     name_invisible(key);
-    if let Some(digest) = inner.iter().chain([key]).find_map(|text| Digest::parse(text.as_bytes())) {
+    for digest in digests {
         errln!("{digest} looks like a digest from a log or /debug/locks. `locks show` finds its lock.");
     }
     outln!("{}", locker.shown_key(key));

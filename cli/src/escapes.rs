@@ -1,15 +1,19 @@
 //! Reads a key that was printed with escapes: by this tool, in a log, by `redis-cli`, or in a URL.
 
-use std::iter::successors;
-
 use percent_encoding::percent_decode;
 use tower_redis_lock::LockKey;
 
-/// `text` itself, and then `text` without its quotes and escapes, if it has any. A third reading
-/// removes them again, because JSON adds its own to those of a log line or of `/debug/locks`.
+use crate::text::shown_key;
+
+/// `text` itself, and then `text` without its quotes and escapes, up to twice, because JSON adds its own.
+/// The quotes can also belong to a key, if `list` would print that key in just this way.
 pub(crate) fn readings(text: &LockKey) -> Vec<LockKey> {
-    let next = |text: &LockKey| LockKey::exact(unescaped(text.as_bytes())).ok().filter(|next| next != text);
-    successors(Some(text.clone()), next).take(3).collect()
+    let listed = |text: &[u8]| Some(unescaped(text)).filter(|key| shown_key(key).as_bytes() == text);
+    let (text, once) = (text.as_bytes(), unquoted(text.as_bytes()));
+    let all = [Some(text.to_vec()), listed(text), Some(once.clone()), listed(&once), Some(unquoted(&once))];
+    let mut all: Vec<_> = all.into_iter().flatten().flat_map(LockKey::exact).collect();
+    all.dedup();
+    all
 }
 
 /// The key that a service builds if the parts of `text` come from a URL, such as `m%C3%BCller`.
@@ -21,10 +25,13 @@ pub(crate) fn from_url(text: &LockKey) -> Option<LockKey> {
     LockKey::from_parts(decoded).ok().filter(|key| has_escapes && key != text)
 }
 
-/// Removes a pair of double quotes around `text`, and replaces its escapes. A backslash that begins
-/// no escape stays.
-pub(crate) fn unescaped(text: &[u8]) -> Vec<u8> {
-    let mut rest = if let [b'"', inner @ .., b'"'] = text { inner } else { text };
+/// Removes a pair of double quotes around `text`, and replaces its escapes.
+pub(crate) fn unquoted(text: &[u8]) -> Vec<u8> {
+    unescaped(text.strip_circumfix(b"\"", b"\"").unwrap_or(text))
+}
+
+/// Replaces the escapes in a text. A backslash that begins no escape stays.
+pub(crate) fn unescaped(mut rest: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::new();
     while let [first, after @ ..] = rest {
         let (meaning, after) = escape_at(rest).unwrap_or((vec![*first], after));
@@ -41,14 +48,19 @@ fn escape_at(text: &[u8]) -> Option<(Vec<u8>, &[u8])> {
         [b'n', after @ ..] => (b'\n', after),
         [b'r', after @ ..] => (b'\r', after),
         [b't', after @ ..] => (b'\t', after),
-        // Only `redis-cli` writes these two, for the bell and the backspace.
+        // `redis-cli` and JSON write the bell, the backspace and the form feed in this way.
         [b'a', after @ ..] => (0x07, after),
         [b'b', after @ ..] => (0x08, after),
+        [b'f', after @ ..] => (0x0c, after),
         [b'x', high, low, after @ ..] => (u8::try_from(hexadecimal(&[*high, *low])?).ok()?, after),
-        [b'u', b'{', rest @ ..] => {
-            let end = rest.iter().position(|byte| *byte == b'}')?;
-            let character = char::from_u32(hexadecimal(&rest[..end])?)?;
-            return Some((character.to_string().into_bytes(), &rest[end + 1..]));
+        [b'u', rest @ ..] => {
+            let (digits, after) = match rest.strip_prefix(b"{") {
+                Some(rest) => {
+                    rest.iter().position(|byte| *byte == b'}').map(|end| (&rest[..end], &rest[end + 1..]))?
+                }
+                None => rest.split_at_checked(4)?,
+            };
+            return Some((char::from_u32(hexadecimal(digits)?)?.to_string().into_bytes(), after));
         }
         _ => return None,
     };

@@ -20,6 +20,10 @@ pub(crate) fn show_command(redis: &Redis, key: &LockKey) -> String {
     }
 }
 
+pub(crate) fn list_command() -> String {
+    format!("locks list{}", given_options())
+}
+
 /// The options on this process's command line that select the server and the prefix, each after a
 /// space. Without them, the recommended command would find the lock free.
 fn given_options() -> String {

@@ -87,7 +87,7 @@ impl Ages {
     pub(crate) fn of(&self, token: &OwnerToken, digest: &Digest) -> Option<&Inspected> {
         let lock = self.by_token.get(token.as_str().get(..TOKEN_SHOWN)?)?;
         // Among 100,000 locks, two tokens can begin with the same digits.
-        Digest::parse(lock.logged.as_bytes()).is_none_or(|logged| logged.covers(digest)).then_some(lock)
+        Digest::parse(&lock.logged).is_none_or(|logged| logged.covers(digest)).then_some(lock)
     }
 
     pub(crate) fn warn_of_gaps(&self) {

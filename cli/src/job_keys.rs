@@ -45,6 +45,14 @@ pub(crate) fn is_mark_or_record(key: &[u8]) -> bool {
     job_of(key).is_some() || (key.starts_with(KEYED) && key.ends_with(b":done"))
 }
 
+/// The mark or the record at the end of a `stored` name, which has the prefix. The operator's prefix may
+/// be shorter or longer than the service's. Another program can have such a name too.
+pub(crate) fn job_key_in(stored: &[u8]) -> Option<&[u8]> {
+    (0..stored.len())
+        .map(|at| &stored[at..])
+        .find(|key| key.starts_with(NAMED.as_bytes()) && is_mark_or_record(key))
+}
+
 /// Returns the key of the job that a mark or a record belongs to.
 fn job_of(key: &[u8]) -> Option<&[u8]> {
     let colon = key.iter().rposition(|&byte| byte == b':')?;

@@ -6,6 +6,7 @@ use futures_util::{StreamExt, stream};
 use serde::Serialize;
 use tower_redis_lock::LockKey;
 
+use crate::empty::name_source;
 use crate::job_keys::{NAMED, job_named_by, name_of};
 use crate::job_state::Job;
 use crate::json::{self, JobFields, LockFields};
@@ -28,6 +29,7 @@ pub(crate) async fn jobs(redis: &Redis, format: Format) -> Result<Status> {
     keys.dedup();
     let read = async |key| (key, Job::read(redis, key).await);
     let jobs: Vec<_> = stream::iter(&keys).map(read).buffered(AT_A_TIME).collect().await;
+    redis.check_replica().await;
     if format.json {
         print_json(redis, &jobs)?;
     } else {
@@ -36,7 +38,7 @@ pub(crate) async fn jobs(redis: &Redis, format: Format) -> Result<Status> {
     }
     if jobs.is_empty() && redis.is_complete() {
         errln!("No job was found. A job appears with its first run.");
-        redis.prefix.print();
+        name_source(redis);
     }
     redis.warn_of_failures();
     Ok(redis.status())

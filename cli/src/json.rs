@@ -10,6 +10,7 @@ use crate::digest::Digest;
 use crate::job_keys::name_of;
 use crate::job_record::State;
 use crate::job_state::Job;
+use crate::kind::Kind;
 use crate::output::outln;
 use crate::redis::Redis;
 use crate::text::{changes_the_layout, date, key_text};
@@ -22,6 +23,7 @@ pub(crate) struct LockFields {
     digest: String,
     holder: Option<String>,
     label: Option<String>,
+    kind: Option<&'static str>,
     ttl_ms: Option<i128>,
 }
 
@@ -35,6 +37,7 @@ impl LockFields {
             digest: Digest::of(redis, key).to_string(),
             holder: holder.map(Holder::to_string),
             label: holder.and_then(Holder::label).map(str::to_owned),
+            kind: holder.map(|holder| Kind::of(redis, key, holder).as_str()),
             ttl_ms: holder.map(|holder| holder.remaining().map_or(-1, millis)),
         }
     }

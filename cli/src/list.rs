@@ -7,9 +7,11 @@ use tower_redis_lock::store::OwnerToken;
 use tower_redis_lock::{Holder, LockKey};
 
 use crate::digest::Digest;
+use crate::empty::name_source;
 use crate::inspection::{Ages, Inspected};
-use crate::job_keys::is_mark_or_record;
+use crate::job_keys::{is_mark_or_record, job_key_in};
 use crate::json::{self, LockFields, millis};
+use crate::kind::{Kind, begins_as_a_token};
 use crate::options::Format;
 use crate::output::{errln, outln};
 use crate::redis::Redis;
@@ -42,8 +44,8 @@ pub(crate) async fn list(redis: &Redis, instances: &[String], format: Format) ->
             Ok(None) => return None,
             Err(_) => None,
         };
-        let stored = [redis.prefix.as_bytes(), key.as_bytes()].concat();
-        is_lock(&String::from_utf8_lossy(&stored), holder.as_ref()).then_some((key, holder))
+        is_lock(&String::from_utf8_lossy_owned(redis.prefix.stored(&key)), holder.as_ref())
+            .then_some((key, holder))
     };
     let (locks, ages) = tokio::join!(redis.scan("", read), Ages::ask(instances));
     let row = |(key, holder): (LockKey, Option<Holder>)| {
@@ -52,24 +54,25 @@ pub(crate) async fn list(redis: &Redis, instances: &[String], format: Format) ->
         Row { key, holder, digest, inspected }
     };
     let mut rows: Vec<_> = locks?.into_iter().map(row).collect();
+    redis.check_replica().await;
     rows.sort_by_cached_key(|row| (Reverse(row.inspected.map(|lock| lock.held_for)), row.key.clone()));
 
     if format.json {
         print_json(redis, &rows, &ages)?;
     } else {
-        print_table(&rows, &ages);
+        print_table(redis, &rows, &ages);
     }
     // After the rows, where a long list does not hide them.
     if rows.is_empty() && redis.is_complete() {
         errln!("No lock was found.");
-        redis.prefix.print();
+        name_source(redis);
     }
     ages.warn_of_gaps();
     redis.warn_of_failures();
     Ok(redis.status())
 }
 
-fn print_table(rows: &[Row<'_>], ages: &Ages) {
+fn print_table(redis: &Redis, rows: &[Row<'_>], ages: &Ages) {
     // The first column has room for the number of a place, if any row needs it.
     let widths = rows.iter().map(|row| row.logged().len()).filter(|width| *width <= Digest::LONGEST);
     let width = widths.fold(16, usize::max);
@@ -81,6 +84,10 @@ fn print_table(rows: &[Row<'_>], ages: &Ages) {
             None => "-".to_owned(),
         };
         let [left, holder] = match holder {
+            Some(holder) if Kind::of(redis, key, holder) == Kind::Foreign => {
+                [time_left(holder), format!("(foreign) {holder}")]
+            }
+            // The text of a finished holder begins with its kind already.
             Some(holder) => [time_left(holder), holder.to_string()],
             None => [UNREAD; 2].map(str::to_owned),
         };
@@ -116,10 +123,6 @@ fn is_lock(stored: &str, holder: Option<&Holder>) -> bool {
     // A queue begins with the number of its format.
     let is_queue = stored.contains("queue:") && value.is_none_or(|value| value.starts_with("2 "));
     let is_counter = stored.starts_with("fence:") && value.is_none_or(|value| value.parse::<u64>().is_ok());
-    // With a prefix that is shorter than the service's, the keys of jobs begin further right. Another
-    // program can have such a name too, but its token does not begin with 32 hexadecimal digits.
-    let is_hexadecimal = |digits: &str| digits.bytes().all(|byte| byte.is_ascii_hexdigit());
-    let is_of_job = stored.match_indices("job::").any(|(at, _)| is_mark_or_record(&stored.as_bytes()[at..]))
-        && value.is_none_or(|value| value.get(..32).is_some_and(is_hexadecimal));
+    let is_of_job = job_key_in(stored.as_bytes()).is_some() && value.is_none_or(begins_as_a_token);
     !is_queue && !is_counter && !is_of_job
 }

@@ -5,6 +5,7 @@
 
 mod digest;
 mod doctor;
+mod empty;
 mod escapes;
 mod hint;
 mod inspection;
@@ -13,8 +14,11 @@ mod job_record;
 mod job_state;
 mod jobs;
 mod json;
+mod kind;
 mod length;
 mod list;
+mod location;
+mod mark;
 mod options;
 mod output;
 mod pasted;
@@ -30,6 +34,7 @@ mod tls;
 
 use std::error::Error;
 
+use self::location::Location;
 use self::options::{Command, Options, refuse};
 use self::prefix::Prefix;
 use self::redis::Redis;
@@ -57,8 +62,14 @@ async fn run(Options { redis_url, tls, prefix, command }: Options) -> Result<Sta
     let prefix = || Prefix::required(prefix.as_deref());
     let redis = || {
         let prefix = prefix();
-        let store = tls.store(&redis_url).unwrap_or_else(|error| refuse(&tls::with_option_names(error)));
-        Redis::new(store, prefix)
+        let Some(url) = &redis_url else {
+            refuse(
+                "the URL of Redis is missing: set --redis-url or REDIS_URL to the service's URL, with its \
+                 database, such as redis://:password@host:6379/0",
+            )
+        };
+        let store = tls.store(url).unwrap_or_else(|error| refuse(&tls::with_option_names(error)));
+        Redis::new(store, prefix, Location::of(url))
     };
     match command {
         Command::Doctor => Ok(doctor::doctor(&redis()?).await),
@@ -67,6 +78,8 @@ async fn run(Options { redis_url, tls, prefix, command }: Options) -> Result<Sta
         Command::Hot { url } => inspection::hot(&url).await,
         Command::Show { key, format } => show::show(&redis()?, key.text, format).await,
         Command::Digest { key } => digest::digest(&prefix(), &key),
-        Command::Release { key, token, yes } => release::release(&redis()?, key.text, &token, yes).await,
+        Command::Release { key, token, consent } => {
+            release::release(&redis()?, key.text, &token, consent).await
+        }
     }
 }

@@ -7,14 +7,12 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Args, CommandFactory, Parser, Subcommand};
 use tower_redis_lock::LockKey;
 
-use crate::escapes::readings;
-use crate::length::{TOO_LONG, is_too_long};
-use crate::pasted::keys_in;
+use crate::length::TOO_LONG;
 use crate::tls::Tls;
 
 const EXAMPLES: &str = "\
 Examples:
-  export REDIS_URL=redis://:password@host:6379 LOCK_PREFIX=shop:prod:
+  export REDIS_URL=redis://:password@host:6379/0 LOCK_PREFIX=shop:prod:
   locks list --inspect 10.0.0.7:3000
   locks show order:42
   locks release order:42 TOKEN --yes";
@@ -41,15 +39,31 @@ Output:
     key_hex         the bytes of a key that is not UTF-8
     digest          the hash that logs show instead of the key
     holder, label   the holder as logs show it, and its label alone
+    kind            what the key contains; see below
     ttl_ms          the time until the lock expires, or -1 if it has no expiry
+
+Kinds of value:
+  lock        an unfinished token of this library: a UUID of version 4 in 32 lowercase digits,
+              and perhaps a label. Another program's value of that form counts too
+  finished    a token that is kept after its work, as by run_once or hold_at_least
+  job_record  the state of a scheduled job
+  foreign     anything else, such as another program's data or lock
+
+Limits of a complete result:
+  A search of a cluster can miss the locks of a slot that is being migrated. It does not see a
+  new master until that master owns a slot. Repeat the command after the migration.
+  After a failover, a search starts again. It cannot notice one behind a proxy that keeps its
+  connections open. A replica can lag behind its master, so give the master's address.
 
 Exit status:
   0  the result is complete, even if no lock is held or an --inspect instance has failed
   1  the command failed, for example because the given key could not be read, or doctor
      found that locks cannot work
   2  an argument is invalid or missing
-  3  the result is incomplete, because a part of Redis could not be read
+  3  the result is incomplete, because a part of Redis could not be read, its
+     connection kept changing, or the server is a replica without a confirmed link to its master
   For show and release, a held lock is a complete result, even if another master has failed.
+  The exception is a job whose mark may still be held after its release.
   A reader that leaves early, as in `locks list | head`, does not change the status.";
 
 /// Show who holds which lock and how scheduled jobs have run, and release a lock by its token
@@ -60,7 +74,7 @@ pub(crate) struct Options {
     #[arg(long, global = true, env = "LOCK_PREFIX", help_heading = "Redis")]
     pub(crate) prefix: Option<String>,
 
-    /// URL of Redis, as the service has it
+    /// URL of Redis as the service has it, with its database. Required, except for hot and digest
     ///
     /// redis://user:password@host:6379/0       one server, or one node of a cluster
     /// redis-cluster://host1,host2             a cluster, even if one of these nodes is down
@@ -68,8 +82,8 @@ pub(crate) struct Options {
     ///
     /// For TLS, write rediss instead of redis.
     #[arg(long, global = true, env = "REDIS_URL", value_name = "URL", help_heading = "Redis")]
-    #[arg(default_value = "redis://127.0.0.1/", hide_env_values = true, verbatim_doc_comment)]
-    pub(crate) redis_url: String,
+    #[arg(hide_env_values = true, verbatim_doc_comment)]
+    pub(crate) redis_url: Option<String>,
 
     #[command(flatten)]
     pub(crate) tls: Tls,
@@ -85,12 +99,23 @@ pub(crate) struct Format {
     pub(crate) json: bool,
 }
 
+#[derive(Clone, Copy, Args)]
+pub(crate) struct Consent {
+    /// Confirm the release; without this option, the command is a dry run
+    #[arg(long)]
+    pub(crate) yes: bool,
+    /// Also delete a finished token, so that its work can run again, or another program's value
+    #[arg(long)]
+    pub(crate) force: bool,
+}
+
 #[derive(Subcommand)]
 pub(crate) enum Command {
     /// List the held locks
     ///
     /// The list is sorted by key. With --inspect, the longest held locks come first. A string that
     /// another program stored under the prefix is listed too, because it blocks the lock of its key.
+    /// Unless a value is a lock, HOLDER begins with its kind, such as "(foreign)" or "(finished)".
     /// A key of another type, such as a hash, blocks its lock too, but is not listed: `locks show`
     /// reports it. Nor is the mark of a job's tick, which delays the retry of a run that was cut
     /// for up to one TTL.
@@ -110,6 +135,7 @@ pub(crate) enum Command {
         ///
         /// Give its debug page, such as 10.0.0.7:3000/debug/locks, or only its host and port. An
         /// instance that fails, or does not answer within 2 s, causes only a warning.
+        /// `locks hot --help` describes the login.
         #[arg(long, value_name = "URL", verbatim_doc_comment)]
         inspect: Vec<String>,
         #[command(flatten)]
@@ -134,18 +160,22 @@ pub(crate) enum Command {
     /// Force the release of a lock if the given token holds it
     ///
     /// The holder's work may still be running, and the next holder's work can then overlap with it.
-    /// The command deletes the key, even if that key holds another program's data. It refuses a
-    /// value that is not a token: one that is empty, has over 128 bytes, is not UTF-8 or is not a
-    /// string. If no program needs such a value, delete its key with DEL in redis-cli.
+    /// The other locks of that work stay held for up to one TTL after it has stopped. For a
+    /// semaphore, the token selects its place (permit). For a scheduled job, the command also
+    /// releases the unfinished mark of its tick, so that the retry need not wait for that mark.
+    ///
+    /// Only a value of the kind "lock" is deleted; `locks --help` lists the kinds. A finished token
+    /// or a foreign value needs --force, and a job's record is never deleted. Nor is a value that
+    /// is empty, has over 128 bytes, is not UTF-8 or is not a string. If no program needs such a
+    /// value, delete its key with DEL in redis-cli.
     #[command(verbatim_doc_comment)]
     Release {
         #[command(flatten)]
         key: Key,
         /// The token of the lock's current holder; copy all of it from `locks show`
         token: String,
-        /// Confirm the release; without this option, the command is a dry run
-        #[arg(long)]
-        yes: bool,
+        #[command(flatten)]
+        consent: Consent,
     },
     /// List the scheduled jobs, each with its state, its instance and its last success
     ///
@@ -169,6 +199,10 @@ pub(crate) enum Command {
         format: Format,
     },
     /// Show the most contended keys of an instance in the last 5 to 10 minutes
+    ///
+    /// A login, as in user:password@10.0.0.7:3000, is sent by HTTP Basic authentication, without
+    /// encryption. Write / ? # % in it as %2F %3F %23 %25. https:// is not supported.
+    #[command(verbatim_doc_comment)]
     Hot {
         /// The instance's debug page, such as 10.0.0.7:3000/debug/locks, or only its host and port
         url: String,
@@ -195,7 +229,10 @@ pub(crate) struct Key {
     ///
     /// Copy a key from `locks list`, a log or redis-cli, and put it in single quotes. It may have
     /// the prefix, and ":" instead of "%3A". For a key of over 256 bytes, give its digest.
-    /// A whole log line stands for its field `key`.
+    ///
+    /// A whole log line, or a row of `locks list` or `locks hot`, works too. Before a text counts
+    /// as free, each word in it that has 16 hexadecimal digits is tried as a digest, which needs
+    /// SCAN. No word ends at : / - _ . % @ or {, so order:4000123412341234 is only a key.
     #[arg(value_name = "KEY", value_parser = OsStringValueParser::new().try_map(lock_key), verbatim_doc_comment)]
     pub(crate) text: LockKey,
 }
@@ -224,12 +261,6 @@ pub(crate) fn refuse(message: &str) -> ! {
 
 /// A key need not be UTF-8.
 fn lock_key(text: OsString) -> Result<LockKey, String> {
-    let text = LockKey::exact(text.as_encoded_bytes())
-        .map_err(|error| if text.is_empty() { error.to_string() } else { TOO_LONG.to_owned() })?;
-    // Escapes can make the text of a short key too long. `meant` refuses it if it names no lock.
-    if readings(&text).iter().chain(&keys_in(&text)).all(is_too_long) {
-        Err(TOO_LONG.to_owned())
-    } else {
-        Ok(text)
-    }
+    LockKey::exact(text.as_encoded_bytes())
+        .map_err(|error| if text.is_empty() { error.to_string() } else { TOO_LONG.to_owned() })
 }

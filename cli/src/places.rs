@@ -1,32 +1,50 @@
-//! Finds the held places (permits) of a semaphore from its key, without `SCAN`.
+//! What Redis has for a key: its held places (permits), and the record of a job.
 //!
-//! The first place is stored like an ordinary lock, and Redis does not record a semaphore's limit.
-//! A key is therefore free only if each place that it could have is free.
+//! The first place of a semaphore is stored like an ordinary lock, and Redis does not record the
+//! limit. A key is therefore free only if each place that it could have is free.
 
 use std::num::NonZeroU8;
 
-use futures_util::{StreamExt, stream};
 use tower_redis_lock::LockKey;
 
 use crate::digest::Digest;
+use crate::job_keys::{name_of, record_key};
 use crate::output::errln;
-use crate::redis::{AT_A_TIME, Redis};
+use crate::redis::Redis;
 
-/// The keys of the held places from the second to the `last`.
-pub(crate) async fn held_places(redis: &Redis, key: &LockKey, last: NonZeroU8) -> Vec<LockKey> {
-    let places = key.clone().at_most(last).places();
-    let stored = places.iter().skip(1).filter_map(|place| redis.as_listed(place));
-    let reads = stream::iter(stored).map(async |place| redis.exists(&place).await.then_some(place));
-    let held: Vec<_> = reads.buffered(AT_A_TIME).collect().await;
-    held.into_iter().flatten().collect()
+/// A key that is held, or that belongs to a job.
+pub(crate) struct Found {
+    pub(crate) key: LockKey,
+    /// The keys of the held places, in their order. An ordinary lock is its own only place.
+    pub(crate) places: Vec<LockKey>,
 }
 
-/// Returns the first of the held `places`, and names the others on stderr.
-pub(crate) fn first_place(redis: &Redis, places: &[LockKey]) -> Option<LockKey> {
-    let (first, others) = places.split_first()?;
-    if !others.is_empty() {
-        let others: Vec<_> = others.iter().map(|key| Digest::of(redis, key).to_string()).collect();
-        errln!("Other places of this semaphore are held too: {}", others.join(" "));
+impl Found {
+    /// Reads the places of `key` up to the `last`. A key that cannot be read counts as missing, because
+    /// one failed master must not hide a lock on another. `redis` remembers the failure.
+    pub(crate) async fn read(redis: &Redis, key: &LockKey, last: NonZeroU8) -> Option<Self> {
+        // The key of a job with a name has no limit.
+        let last = if name_of(key.as_bytes()).is_some() { NonZeroU8::MIN } else { last };
+        let (places, is_job) = tokio::join!(redis.held_places(key, last), has_record(redis, key));
+        let places = places.unwrap_or_default();
+        (is_job || !places.is_empty()).then(|| Self { key: key.clone(), places })
     }
-    Some(first.clone())
+
+    /// The key to answer for: the first held place, if there is one.
+    pub(crate) fn first(&self) -> &LockKey {
+        self.places.first().unwrap_or(&self.key)
+    }
+
+    pub(crate) fn name_other_places(&self, redis: &Redis, shown: &LockKey) {
+        let others = self.places.iter().filter(|place| *place != shown);
+        let others: Vec<_> = others.map(|place| Digest::of(redis, place).to_string()).collect();
+        if !others.is_empty() {
+            errln!("Other places of this semaphore are held too: {}", others.join(" "));
+        }
+    }
+}
+
+pub(crate) async fn has_record(redis: &Redis, key: &LockKey) -> bool {
+    let Ok(record) = record_key(key) else { return false };
+    matches!(redis.holder(&record).await, Ok(Some(_)))
 }

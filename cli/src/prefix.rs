@@ -1,4 +1,4 @@
-//! The key prefix. With a wrong one, every lock looks free, so an empty result names the prefix.
+//! The key prefix of the service.
 
 use std::ops::Deref;
 
@@ -6,7 +6,6 @@ use tower_redis_lock::store::LockStore;
 use tower_redis_lock::{LockKey, Locker, LockerBuilder};
 
 use crate::options::refuse;
-use crate::output::errln;
 
 pub(crate) struct Prefix(String);
 
@@ -34,8 +33,14 @@ impl Prefix {
         LockKey::exact(stored.strip_prefix(self.as_bytes())?).ok()
     }
 
-    pub(crate) fn print(&self) {
-        errln!("The prefix is {:?}. If the service has another one, set --prefix or LOCK_PREFIX.", self.0);
+    /// `text` without the prefix, or unchanged if it has none.
+    pub(crate) fn removed_from(&self, text: &LockKey) -> LockKey {
+        self.strip(text.as_bytes()).unwrap_or_else(|| text.clone())
+    }
+
+    /// The name under which Redis stores `key`.
+    pub(crate) fn stored(&self, key: &LockKey) -> Vec<u8> {
+        [self.as_bytes(), key.as_bytes()].concat()
     }
 }
 

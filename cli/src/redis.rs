@@ -1,23 +1,24 @@
 //! Reads keys from Redis, and continues without a master that has failed.
 //!
 //! Each key of a silent master would cost a timeout, and a command can need thousands. So the first
-//! failure of a master stands for its other keys too.
+//! failed read of a master stands for its other keys too.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, HashSet};
+use std::num::NonZeroU8;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
 use tower_redis_lock::store::{StoreError, StoreErrorKind};
-use tower_redis_lock::telemetry::KeyDisplay;
-use tower_redis_lock::{Holder, LockKey, LockSettings, Locker, MemoryStore, RedisStore};
+use tower_redis_lock::{Holder, LockKey, LockSettings, Locker, RedisStore};
 
 use crate::Status;
-use crate::escapes::unescaped;
+use crate::location::Location;
 use crate::output::errln;
 use crate::prefix::Prefix;
 use crate::progress::with_progress;
+use crate::tls::with_option_names;
 
 /// The timeout of a request. An operator also needs the answer of a slow server. `--help` states it.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(5);
@@ -36,47 +37,80 @@ pub(crate) struct Redis {
     pub(crate) store: RedisStore,
     pub(crate) locker: Locker,
     pub(crate) prefix: Prefix,
-    /// Locks nothing, and only shows the names under which keys are stored.
-    names: Locker,
-    /// The error of each master that has failed. Only the masters of a cluster have an address.
-    failures: RefCell<BTreeMap<Option<String>, StoreError>>,
+    pub(crate) location: Location,
+    /// The failure of each master. Only the masters of a cluster have an address.
+    failures: RefCell<BTreeMap<Option<String>, Failure>>,
+    /// Set if the server is a replica that may lack the current locks.
+    stale: OnceCell<StoreError>,
+}
+
+struct Failure {
+    error: StoreError,
+    /// Whether other keys of the master would fail too, and might each cost a timeout.
+    stands_for_all_keys: bool,
 }
 
 impl Redis {
-    pub(crate) fn new(store: RedisStore, prefix: Prefix) -> crate::Result<Self> {
+    pub(crate) fn new(store: RedisStore, prefix: Prefix, location: Location) -> crate::Result<Self> {
         let settings = LockSettings::builder().command_timeout(TIMEOUT).build()?;
         let locker = prefix.locker(store.clone()).settings(settings).build()?;
-        let names = prefix.locker(MemoryStore::new()).show_keys(KeyDisplay::Plain).build()?;
-        Ok(Self { store, locker, prefix, names, failures: RefCell::default() })
-    }
-
-    /// The key of a semaphore's `place` as [`scan`](Self::scan) finds it, with the prefix inside.
-    pub(crate) fn as_listed(&self, place: &LockKey) -> Option<LockKey> {
-        self.prefix.strip(&unescaped(self.names.shown_key(place).as_bytes()))
+        Ok(Self { store, locker, prefix, location, failures: RefCell::default(), stale: OnceCell::new() })
     }
 
     /// Reads `key`, which lacks the prefix. Fails immediately if its master has failed before.
     pub(crate) async fn holder(&self, key: &LockKey) -> Result<Option<Holder>, StoreError> {
-        let master = || {
-            let stored = LockKey::exact([self.prefix.as_bytes(), key.as_bytes()].concat()).ok()?;
-            self.store.master_of(&stored)
-        };
-        if !self.is_complete() {
-            self.check_master(&master())?;
-        }
-        match self.locker.holder(key).await {
+        match self.read(key, self.locker.holder(key)).await {
             Err(error) if error.kind() == StoreErrorKind::WrongType => {
                 Err(StoreError::new(error.kind(), NO_STRING))
             }
-            holder => holder.inspect_err(|error| self.note_failure(master(), error)),
+            holder => holder,
         }
     }
 
-    /// Whether `key` has a value of any type. `false` if the key cannot be read: one failed master
-    /// must not hide a lock on another. The failure is remembered.
-    pub(crate) async fn exists(&self, key: &LockKey) -> bool {
-        let read = self.holder(key).await;
-        matches!(read, Ok(Some(_))) || is_other_type(&read)
+    /// The places of `key`, up to the `last`, that have a value of any type. They lack the prefix, as
+    /// the keys of [`scan`](Self::scan) do.
+    pub(crate) async fn held_places(
+        &self,
+        key: &LockKey,
+        last: NonZeroU8,
+    ) -> Result<Vec<LockKey>, StoreError> {
+        let places = self.read(key, self.store.held_places(&self.prefix, &key.clone().at_most(last))).await?;
+        Ok(places.iter().filter_map(|place| self.prefix.strip(place.as_bytes())).collect())
+    }
+
+    /// Runs a `request` for `key` unless its master has failed before, and remembers a failure.
+    async fn read<T>(
+        &self,
+        key: &LockKey,
+        request: impl Future<Output = Result<T, StoreError>>,
+    ) -> Result<T, StoreError> {
+        let master = || self.store.master_of(&LockKey::exact(self.prefix.stored(key)).ok()?);
+        if !self.is_complete() {
+            self.check_master(&master())?;
+        }
+        let result = request.await;
+        if let Err(error) = &result
+            && error.kind() != StoreErrorKind::WrongType
+        {
+            // A permission can depend on the key or the command, and its refusal costs no time.
+            let stands_for_all_keys = error.kind() != StoreErrorKind::NoPermission;
+            self.note_failure(master(), Failure { error: error.clone(), stands_for_all_keys });
+        }
+        result
+    }
+
+    /// Finds out whether the reads so far have come from a replica without a link to its master.
+    pub(crate) async fn check_replica(&self) {
+        if self.check_master(&None).is_ok()
+            && let Err(error) = self.store.check_replica_link().await
+        {
+            self.stale.get_or_init(|| error);
+        }
+    }
+
+    /// Whether [`check_replica`](Self::check_replica) has found that no answer can be trusted.
+    pub(crate) fn is_stale(&self) -> bool {
+        self.stale.get().is_some()
     }
 
     /// As [`holder`](Self::holder), but a value that is not a string counts as missing.
@@ -121,7 +155,15 @@ impl Redis {
                     return Err(error);
                 }
                 while let Some(page) = pages.next().await {
-                    read_page(page.inspect_err(|error| self.note_failure(master.clone(), error))?).await;
+                    if let Err(error) = &page {
+                        // Single keys may still be readable, and only a silent master makes that slow.
+                        let stands_for_all_keys = error.kind() == StoreErrorKind::Timeout;
+                        self.note_failure(
+                            master.clone(),
+                            Failure { error: error.clone(), stands_for_all_keys },
+                        );
+                    }
+                    read_page(page?).await;
                 }
                 Ok(())
             });
@@ -137,21 +179,21 @@ impl Redis {
     /// Repeats the error of a master that has failed before.
     fn check_master(&self, master: &Option<String>) -> Result<(), StoreError> {
         match self.failures.borrow().get(master) {
-            Some(error) if stands_for_all_keys(error) => Err(error.clone()),
+            Some(Failure { error, stands_for_all_keys: true }) => Err(error.clone()),
             _ => Ok(()),
         }
     }
 
-    fn note_failure(&self, master: Option<String>, error: &StoreError) {
+    fn note_failure(&self, master: Option<String>, failure: Failure) {
         let mut failures = self.failures.borrow_mut();
-        if !failures.get(&master).is_some_and(stands_for_all_keys) {
-            failures.insert(master, error.clone());
+        if !failures.get(&master).is_some_and(|earlier| earlier.stands_for_all_keys) {
+            failures.insert(master, failure);
         }
     }
 
-    /// Whether each request has succeeded so far.
+    /// Whether each request has succeeded so far, on a server that has the current locks.
     pub(crate) fn is_complete(&self) -> bool {
-        self.failures.borrow().is_empty()
+        self.failures.borrow().is_empty() && !self.is_stale()
     }
 
     /// The status of a result that needs each of its requests.
@@ -159,28 +201,24 @@ impl Redis {
         if self.is_complete() { Status::Complete } else { Status::Incomplete }
     }
 
-    /// Names the prefix as a likely cause of an empty result, unless a failure can explain that result.
-    pub(crate) fn suspect_prefix(&self) {
-        if self.is_complete() {
-            self.prefix.print();
-        }
-    }
-
     pub(crate) fn failed_masters(&self) -> Vec<String> {
         self.failures.borrow().keys().flatten().cloned().collect()
     }
 
     pub(crate) fn warn_of_failures(&self) {
-        for (master, error) in &*self.failures.borrow() {
-            let server = master.as_ref().map_or("Redis".to_owned(), |master| format!("the master {master}"));
+        for (master, Failure { error, .. }) in &*self.failures.borrow() {
+            let server =
+                master.as_ref().map_or(self.location.to_string(), |master| format!("the master {master}"));
+            let error = with_option_names(error);
             errln!("warning: {server} could not be read, so its locks and jobs may be missing: {error}");
         }
+        if let Some(error) = self.stale.get() {
+            errln!(
+                "warning: {} may lack the current locks, so give the master's address: {error}",
+                self.location
+            );
+        }
     }
-}
-
-/// A permission can depend on the key or the command, and its refusal costs no time.
-fn stands_for_all_keys(error: &StoreError) -> bool {
-    error.kind() != StoreErrorKind::NoPermission
 }
 
 /// Whether the key has a value that is not a string.

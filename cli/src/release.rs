@@ -1,39 +1,49 @@
 //! `locks release`: releases a lock by its token.
 
-use tower_redis_lock::LockKey;
-use tower_redis_lock::store::{OwnerToken, Release};
+use futures_util::future::try_join_all;
+use tower_redis_lock::store::{OwnerToken, Release, StoreError};
+use tower_redis_lock::{Holder, LockKey};
 
-use crate::escapes::unescaped;
-use crate::hint::show_command;
-use crate::options::{Format, refuse};
+use crate::empty::{caveat, explain_free};
+use crate::escapes::unquoted;
+use crate::hint::{list_command, show_command};
+use crate::kind::Kind;
+use crate::mark::Mark;
+use crate::options::{Consent, Format, refuse};
 use crate::output::outln;
 use crate::pasted::QUOTES;
+use crate::places::Found;
 use crate::redis::Redis;
 use crate::show::show_unknown;
-use crate::spellings::{Meant, caveat, explain_free, meant};
+use crate::spellings::{Meant, meant};
 use crate::text::{NO_TOKEN, key_text, shown};
 use crate::{Result, Status};
 
-pub(crate) async fn release(redis: &Redis, given: LockKey, token: &str, yes: bool) -> Result<Status> {
-    let key = match meant(redis, given).await? {
-        Meant::Key(key) => key,
-        Meant::UnknownDigest(digest) => return show_unknown(redis, &digest, Format { json: false }),
+pub(crate) async fn release(redis: &Redis, given: LockKey, token: &str, consent: Consent) -> Result<Status> {
+    let meant = meant(redis, &given).await?;
+    redis.check_replica().await;
+    let found = match meant {
+        Meant::Key(found) => found,
+        Meant::UnknownDigests(digests) => return show_unknown(redis, &digests, Format { json: false }),
     };
-    let (name, show) = (key_text(&key), show_command(redis, &key));
-    let holder = redis.holder(&key).await.map_err(|error| format!("{name} was not released: {error}"))?;
-    let Some(holder) = holder else {
-        outln!("{name} was free already{}", caveat(redis));
-        explain_free(redis, &key).await;
+    let first = key_text(found.first());
+    if redis.is_stale() {
+        outln!("{first} may be held, and was not released: this replica cannot know");
+        redis.warn_of_failures();
+        return Ok(Status::Incomplete);
+    }
+    let selected = select(redis, &found, token).await;
+    let Some((key, holder)) = selected.map_err(|error| format!("{first} was not released: {error}"))? else {
+        outln!("{first} was free already{}", caveat(redis));
+        Mark::read(redis, found.first()).await.report_kept(redis);
+        explain_free(redis, found.first()).await;
         redis.warn_of_failures();
         return Ok(redis.status());
     };
-    let Some(held) = holder.token() else {
-        return Err(format!(
-            "{name} stays held, because another program stored a value there that is {NO_TOKEN}. To delete \
-             the key, see \"Release a lock by force\" in the runbook"
-        )
-        .into());
-    };
+    found.name_other_places(redis, key);
+    let (name, show) = (key_text(key), show_command(redis, key));
+    let held = deletable(redis, key, &holder, consent)
+        .map_err(|reason| format!("{name} stays held, because {reason}"))?;
     let token = if is_copy(token, held) {
         held.clone()
     } else if is_beginning(token, held) {
@@ -43,26 +53,94 @@ pub(crate) async fn release(redis: &Redis, given: LockKey, token: &str, yes: boo
             refuse(&format!("{name} is held, and a token has 1 to 128 bytes: `{show}` prints it"))
         })
     };
+    // A retry can take the mark as soon as the job's key is free, so the mark is read before that.
+    let mark = Mark::read(redis, key).await;
     redis.warn_of_failures();
-    if !yes {
+    let is_lock = Kind::of(redis, key, &holder) == Kind::Lock;
+    if !consent.yes {
         outln!(
             "{name} is {}held under this token. Nothing was changed: --yes deletes the key if the token \
-             matches, even if the key holds another program's data",
-            if *held == token { "" } else { "not " }
+             matches{}",
+            if *held == token { "" } else { "not " },
+            if is_lock { "" } else { ", even if the key holds another program's data or a finished token" }
         );
+        mark.announce();
         return Ok(Status::Complete);
     }
-    match redis.locker.force_release(&key, &token).await {
-        Ok(Release::Released) => outln!("{name} is released. Its handler may still be running"),
-        Ok(Release::Missing) => outln!("{name} was free already"),
-        Ok(_) => {
-            return Err(
-                format!("{name} is held under another token, and stays held: `{show}` prints it").into()
-            );
+    // Another token could be that of a value whose kind was not checked.
+    let released =
+        if *held == token { redis.locker.force_release(key, held).await } else { Ok(Release::NotOwned) };
+    match released {
+        Ok(Release::Released) => {
+            outln!("{name} is released. Its handler may still be running");
+            let status = mark.release(redis).await;
+            if is_lock {
+                outln!(
+                    "Any other locks of that work stay held for up to one TTL after it has stopped: `{}` \
+                     shows them and their holders",
+                    list_command()
+                );
+            }
+            Ok(status)
         }
-        Err(error) => return Err(format!("{name} may still be held, which `{show}` tells: {error}").into()),
+        Ok(Release::Missing) => {
+            outln!("{name} was free already");
+            mark.report_kept(redis);
+            Ok(Status::Complete)
+        }
+        Ok(_) => {
+            Err(format!("{name} is held under another token, and stays held: `{show}` prints it").into())
+        }
+        Err(error) => Err(format!("{name} may still be held, which `{show}` tells: {error}").into()),
     }
-    Ok(Status::Complete)
+}
+
+/// The place that `token` holds, or else the first held one. `None` if all are free.
+async fn select<'a>(
+    redis: &Redis,
+    found: &'a Found,
+    token: &str,
+) -> std::result::Result<Option<(&'a LockKey, Holder)>, StoreError> {
+    let places = if found.places.is_empty() { std::slice::from_ref(&found.key) } else { &found.places };
+    let holders = try_join_all(places.iter().map(|place| redis.holder(place))).await?;
+    let held = places.iter().zip(holders).filter_map(|(place, holder)| Some((place, holder?)));
+    Ok(held.min_by_key(|(_, holder)| match holder.token() {
+        Some(held) if is_copy(token, held) => 0,
+        Some(held) if is_beginning(token, held) => 1,
+        _ => 2,
+    }))
+}
+
+/// The token of a value that the command may delete. The error says what the value is instead.
+fn deletable<'a>(
+    redis: &Redis,
+    key: &LockKey,
+    holder: &'a Holder,
+    consent: Consent,
+) -> std::result::Result<&'a OwnerToken, String> {
+    let Some(token) = holder.token() else {
+        return Err(format!(
+            "another program stored a value there that is {NO_TOKEN}. To delete the key, see \"Release a \
+             lock by force\" in the runbook"
+        ));
+    };
+    match Kind::of(redis, key, holder) {
+        Kind::JobRecord => {
+            Err("it is the record of a scheduled job, which is never deleted: without it, the \
+            job could repeat a run. To release the job, give its name or its key"
+                .to_owned())
+        }
+        Kind::Finished if !consent.force => {
+            Err("it is a finished token, which records that its work is done, \
+            or enforces a cooldown. To delete it, so that the work can run again, add --force"
+                .to_owned())
+        }
+        Kind::Foreign if !consent.force => Err(format!(
+            "its value, {holder}, is foreign: another program's data or lock, and no token of this library. \
+             If no program needs that value, add --force"
+        )),
+        Kind::Lock | Kind::Finished | Kind::Foreign => Ok(token),
+    }
 }
 
 fn is_padding(c: char) -> bool {
@@ -76,12 +154,12 @@ fn is_copy(given: &str, held: &OwnerToken) -> bool {
     let printed = shown(held.as_bytes());
     [given, given.trim(), given.trim_matches(is_padding)]
         .into_iter()
-        .any(|text| text == held || text == printed || unescaped(text.as_bytes()) == held.as_bytes())
+        .any(|text| text == held || text == printed || unquoted(text.as_bytes()) == held.as_bytes())
 }
 
 /// Whether `given` was copied from `list` or a log, which show too little to release a lock.
 fn is_beginning(given: &str, held: &OwnerToken) -> bool {
-    let beginning = given.trim_start_matches("(finished) ").split('…').next().unwrap_or_default();
+    let beginning = given.trim_prefix("(finished) ").split('…').next().unwrap_or_default();
     let beginning = beginning.trim_matches(|c| is_padding(c) || c == '.');
     beginning != held.as_str() && !beginning.is_empty() && held.as_str().starts_with(beginning)
 }

@@ -5,14 +5,17 @@ use tower_redis_lock::store::OwnerToken;
 use tower_redis_lock::{Holder, LockKey};
 
 use crate::digest::Digest;
+use crate::empty::{caveat, explain_free, name_source};
 use crate::escapes::readings;
 use crate::job_keys::{keys_of_name, name_of};
 use crate::job_state::Job;
 use crate::json::{self, JobFields, LockFields};
+use crate::kind::Kind;
 use crate::options::Format;
 use crate::output::{errln, outln};
+use crate::places::has_record;
 use crate::redis::{Redis, is_down, is_other_type};
-use crate::spellings::{Meant, caveat, explain_free, has_record, meant};
+use crate::spellings::{Meant, meant};
 use crate::text::{NO_TOKEN, UNREAD, key_text, shown, time_left};
 use crate::{Result, Status};
 
@@ -26,9 +29,14 @@ struct Shown<'a> {
 }
 
 pub(crate) async fn show(redis: &Redis, given: LockKey, format: Format) -> Result<Status> {
-    let key = match meant(redis, given.clone()).await? {
-        Meant::Key(key) => key,
-        Meant::UnknownDigest(digest) => return show_unknown(redis, &digest, format),
+    let meant = meant(redis, &given).await?;
+    redis.check_replica().await;
+    let key = match meant {
+        Meant::Key(found) => {
+            found.name_other_places(redis, found.first());
+            found.first().clone()
+        }
+        Meant::UnknownDigests(digests) => return show_unknown(redis, &digests, format),
     };
     let read = redis.holder(&key).await;
     let is_held = matches!(read, Ok(Some(_)));
@@ -46,18 +54,22 @@ pub(crate) async fn show(redis: &Redis, given: LockKey, format: Format) -> Resul
             (read.map_err(|error| format!("{} cannot be read: {error}", key_text(&key)))?, redis.status())
         }
     };
+    let status = if redis.is_stale() { Status::Incomplete } else { status };
 
+    let is_known = !redis.is_stale() && job.as_ref().is_none_or(|job| !job.is_holder_unread);
     let is_found = is_job || is_held;
     if format.json {
         let shown = Shown {
             lock: LockFields::new(redis, &key, holder.as_ref()),
-            held: job.as_ref().is_none_or(|job| !job.is_holder_unread).then_some(holder.is_some()),
+            held: is_known.then_some(holder.is_some()),
             token: holder.as_ref().and_then(Holder::token).map(OwnerToken::as_str),
             job: job.as_ref().map(|job| JobFields::new(&key, job)),
         };
         json::print(redis, status, shown)?;
     } else if is_found {
         print_lines(redis, &key, holder.as_ref(), job.as_ref());
+    } else if redis.is_stale() {
+        outln!("{} may be held: this replica cannot know", key_text(&key));
     } else {
         outln!("{} is free{}", key_text(&key), caveat(redis));
     }
@@ -70,17 +82,18 @@ pub(crate) async fn show(redis: &Redis, given: LockKey, format: Format) -> Resul
     Ok(status)
 }
 
-pub(crate) fn show_unknown(redis: &Redis, digest: &Digest, format: Format) -> Result<Status> {
+pub(crate) fn show_unknown(redis: &Redis, digests: &[Digest], format: Format) -> Result<Status> {
+    let digest = digests.iter().map(Digest::to_string).collect::<Vec<_>>().join(" or ");
     if format.json {
         let held = redis.is_complete().then_some(false);
-        let shown = Shown { lock: LockFields::without_key(digest), held, token: None, job: None };
+        let shown = Shown { lock: LockFields::without_key(&digests[0]), held, token: None, job: None };
         json::print(redis, redis.status(), shown)?;
     } else if redis.is_complete() {
         outln!("no held lock has the key or digest {digest}");
     } else {
         outln!("the lock with the digest {digest} may be held: a part of Redis could not be searched");
     }
-    redis.suspect_prefix();
+    name_source(redis);
     redis.warn_of_failures();
     Ok(redis.status())
 }
@@ -97,7 +110,10 @@ fn print_lines(redis: &Redis, key: &LockKey, holder: Option<&Holder>, job: Optio
     outln!("key        {}", key_text(key));
     outln!("digest     {}", Digest::of(redis, key));
     match holder {
-        Some(holder) => outln!("holder     {holder}\ntime left  {}", time_left(holder)),
+        Some(holder) => {
+            outln!("holder     {holder}\ntime left  {}", time_left(holder));
+            outln!("kind       {}", Kind::of(redis, key, holder).as_str());
+        }
         None if job.is_some_and(|job| job.is_holder_unread) => outln!("holder     {UNREAD}"),
         None => outln!("holder     none"),
     }

@@ -1,5 +1,6 @@
 //! Finds the lock or the job that an operator means by the text of a key, or by a digest.
 
+use std::collections::BTreeSet;
 use std::num::NonZeroU8;
 
 use futures_util::{StreamExt, stream};
@@ -8,99 +9,93 @@ use tower_redis_lock::LockKey;
 use crate::Result;
 use crate::digest::Digest;
 use crate::escapes::{from_url, readings};
-use crate::job_keys::{job_named_by, keys_of_name, record_key};
+use crate::job_keys::{job_named_by, keys_of_name};
 use crate::length::{TOO_LONG, is_too_long};
 use crate::options::refuse;
 use crate::output::errln;
 use crate::pasted::keys_in;
-use crate::places::{first_place, held_places};
-use crate::prefix::Prefix;
+use crate::places::Found;
 use crate::redis::{AT_A_TIME, Redis, is_down};
-use crate::text::{key_text, name_invisible, other_key_text};
+use crate::text::{key_text, other_key_text};
 
 pub(crate) enum Meant {
-    /// The key of the lock or job that the text names. Otherwise the text without its prefix: that
-    /// key is free or could not be read, so the caller has to read it.
-    Key(LockKey),
-    /// No master that could be searched has a lock with this digest.
-    UnknownDigest(Digest),
+    /// The lock or job that the text names. Otherwise the text without its prefix: that key is free
+    /// or could not be read, so the caller has to read it.
+    Key(Found),
+    /// No master that could be searched has a lock with one of these digests. There is at least one.
+    UnknownDigests(Vec<Digest>),
 }
 
-pub(crate) fn without(prefix: &Prefix, key: &LockKey) -> Option<LockKey> {
-    prefix.strip(key.as_bytes()).filter(|_| !prefix.is_empty())
-}
-
-pub(crate) async fn meant(redis: &Redis, text: LockKey) -> Result<Meant> {
-    let plain = without(&redis.prefix, &text).unwrap_or_else(|| text.clone());
-    if !is_down(&redis.holder(&plain).await)
-        && let Some(key) = find(redis, &text).await?
-    {
-        name_other_spelling(&redis.prefix, &text, &key);
-        let mut places = held_places(redis, &key, NonZeroU8::MAX).await;
-        if !places.is_empty() && redis.exists(&key).await {
-            places.insert(0, key.clone());
+/// Tries the whole text, then the key in it, and then each word that can be a digest.
+pub(crate) async fn meant(redis: &Redis, given: &LockKey) -> Result<Meant> {
+    let (mut text, mut found) = (given.clone(), None);
+    // A row of `list` stands for its digest, because its key can look like a log line.
+    let is_row = given.to_string().split_once("  ").is_some_and(|(first, _)| Digest::parse(first).is_some());
+    while !is_down(&redis.holder(&redis.prefix.removed_from(&text)).await) {
+        found = find(redis, &text).await?;
+        match &keys_in(&text, &redis.prefix)[..] {
+            keys if keys.is_empty() || is_row || found.is_some() => break,
+            [only] => text = only.clone(),
+            several => refuse_several(several),
         }
-        return Ok(Meant::Key(first_place(redis, &places).unwrap_or(key)));
     }
-    if let Some(digest) = readings(&text).iter().find_map(|reading| Digest::parse(reading.as_bytes())) {
-        return find_digest(redis, digest).await;
-    }
-    match &keys_in(&text)[..] {
-        [] => {}
-        [only] => {
-            errln!("Nothing was found under the whole text. This answer is for {}.", key_text(only));
-            return Box::pin(meant(redis, only.clone())).await;
+    let (plain, digests) = (redis.prefix.removed_from(&text), Digest::all_in(given));
+    if found.is_none() && !digests.is_empty() {
+        found = find_digest(redis, &digests).await?;
+        if found.is_none() && !Digest::all_in(&text).is_empty() {
+            return Ok(Meant::UnknownDigests(Vec::from_iter(digests)));
         }
-        several => refuse(&format!("the text names several keys. Give one of: {}", names(several))),
     }
-    if is_too_long(&plain) {
+    if found.is_none() && is_too_long(&plain) {
         // The message below calls the key free, which needs a successful read.
         for reading in readings(&plain) {
             redis.holder(&reading).await?;
         }
-        refuse(&format!(
-            "if a log or a tool added the escapes or quotes, the key is free. Otherwise, {TOO_LONG}"
-        ));
+        refuse(&format!("{TOO_LONG}. If a log or a tool added the escapes or quotes, the key is free"));
     }
-    Ok(Meant::Key(plain))
+    let found = found.unwrap_or(Found { key: plain, places: Vec::new() });
+    // The operator may mean a free key, and would otherwise release another lock without noticing.
+    let is_as_written = found.key == *given || found.key == redis.prefix.removed_from(given);
+    if !is_as_written && Digest::parse(&given.to_string()).is_none() {
+        let (other, given) = (other_key_text(given, &found.key), key_text(given));
+        errln!("Nothing was found under {given} as it is written. This answer is for {other}.");
+    }
+    Ok(Meant::Key(found))
 }
 
 /// A digest cannot be reversed, so this compares it with each stored key. The record of a job stands
 /// for the job's key, which is free between its runs.
-async fn find_digest(redis: &Redis, digest: Digest) -> Result<Meant> {
+async fn find_digest(redis: &Redis, digests: &BTreeSet<Digest>) -> Result<Option<Found>> {
     let compare = async |key: LockKey| {
-        let mut keys = [job_named_by(&key), Some(key)].into_iter().flatten();
-        keys.find_map(|key| Some((Digest::of(redis, &key), key)).filter(|(stored, _)| digest.covers(stored)))
+        let keys = [job_named_by(&key), Some(key)].into_iter().flatten();
+        let mut keys = keys.map(|key| (Digest::of(redis, &key), key));
+        keys.find(|(stored, _)| digests.iter().any(|digest| digest.covers(stored)))
     };
-    let mut found = redis.scan("", compare).await.map_err(|error| {
-        format!("{digest} looks like a digest, and the search for its key failed: {error}")
+    let found = redis.scan("", compare).await;
+    let found = found.map_err(|error| {
+        format!("the text looks like a digest or contains one, and the search for its key failed: {error}")
     })?;
-    found.sort();
-    found.dedup();
-    let places: Vec<_> = found.into_iter().map(|(_, key)| key).collect();
-    Ok(first_place(redis, &places).map_or(Meant::UnknownDigest(digest), Meant::Key))
-}
-
-fn names(keys: &[LockKey]) -> String {
-    keys.iter().map(key_text).collect::<Vec<_>>().join(" ")
-}
-
-/// Warns if `key` differs from the `given` text by more than the prefix. The operator may mean a free
-/// key, and would otherwise release another lock without noticing.
-fn name_other_spelling(prefix: &Prefix, given: &LockKey, key: &LockKey) {
-    if key == given || without(prefix, given).as_ref() == Some(key) {
-        return;
+    let (stored, places): (Vec<_>, Vec<_>) = BTreeSet::from_iter(found).into_iter().unzip();
+    if !stored.iter().all(|other| other.digits == stored[0].digits) {
+        refuse_several(&places);
     }
-    let (other, given) = (other_key_text(given, key), key_text(given));
-    errln!("Nothing was found under {given} as it is written. This answer is for {other}.");
+    Ok(places.first().cloned().map(|key| Found { key, places }))
+}
+
+fn refuse_several(keys: &[LockKey]) -> ! {
+    refuse(&format!("the text names several keys. Give one of: {}", names(keys.iter())))
+}
+
+fn names<'a>(keys: impl Iterator<Item = &'a LockKey>) -> String {
+    Vec::from_iter(keys.map(key_text).collect::<BTreeSet<_>>()).join(" ")
 }
 
 /// The lock or job that `text` names. Backslashes, quotes and the escapes of a URL are removed only
 /// if the text, as it is given, names none.
-async fn find(redis: &Redis, text: &LockKey) -> Result<Option<LockKey>> {
+pub(crate) async fn find(redis: &Redis, text: &LockKey) -> Result<Option<Found>> {
     for reading in readings(text).into_iter().chain(from_url(text)) {
-        if let Some(key) = named_by(redis, &reading).await? {
-            return Ok(Some(key));
+        if let Some(found) = named_by(redis, &reading).await? {
+            return Ok(Some(found));
         }
     }
     Ok(None)
@@ -109,65 +104,31 @@ async fn find(redis: &Redis, text: &LockKey) -> Result<Option<LockKey>> {
 /// The lock or job that `key` names. A key that is copied from Redis has the prefix, one that is
 /// copied from a request lacks its escapes, and the name of a job stands for the key of its runs.
 /// These are considered only if the key, as it is given, is free and belongs to no job.
-async fn named_by(redis: &Redis, key: &LockKey) -> Result<Option<LockKey>> {
-    let given: Vec<_> = [Some(key.clone()), without(&redis.prefix, key)].into_iter().flatten().collect();
-    let has_place = async |key: &LockKey, last| !held_places(redis, key, last).await.is_empty();
-    for key in &given {
-        if redis.exists(key).await || has_record(redis, key).await || has_place(key, NonZeroU8::MAX).await {
-            return Ok(Some(key.clone()));
-        }
+async fn named_by(redis: &Redis, key: &LockKey) -> Result<Option<Found>> {
+    let mut given = vec![key.clone(), redis.prefix.removed_from(key)];
+    given.dedup();
+    if let Some(found) = read_all(redis, &given, NonZeroU8::MAX).await.into_iter().next() {
+        return Ok(Some(found));
     }
-    let mut others: Vec<_> = given.iter().flat_map(escaped_spellings).chain(keys_of_name(key)).collect();
-    others.sort();
-    others.dedup();
-    others.retain(|other| !given.contains(other));
-    let mut found = matching(&others, async |key| redis.exists(key).await).await;
-    if found.is_empty() {
-        found = matching(&others, async |key| has_record(redis, key).await).await;
+    let others: BTreeSet<_> = given.iter().flat_map(escaped_spellings).chain(keys_of_name(key)).collect();
+    let others: Vec<_> = others.into_iter().filter(|other| !given.contains(other)).collect();
+    let last = u8::try_from(1 + PLACES_OF_SPELLINGS / others.len().max(1)).ok().and_then(NonZeroU8::new);
+    let mut found = read_all(redis, &others, last.unwrap_or(NonZeroU8::MAX)).await;
+    // A held lock comes before a job that is not running.
+    if found.iter().any(|found| !found.places.is_empty()) {
+        found.retain(|found| !found.places.is_empty());
     }
-    if found.is_empty() {
-        let last = u8::try_from(1 + PLACES_OF_SPELLINGS / others.len().max(1)).ok().and_then(NonZeroU8::new);
-        found = matching(&others, async |key| has_place(key, last.unwrap_or(NonZeroU8::MAX)).await).await;
+    if let [_, _, ..] = found[..] {
+        let names = names(found.iter().map(|found| &found.key));
+        return Err(format!("{} can mean several locks or jobs. Give one of: {names}", key_text(key)).into());
     }
-    match &found[..] {
-        [] => Ok(None),
-        [only] => Ok(Some(only.clone())),
-        several => {
-            Err(format!("{} can mean several locks or jobs. Give one of: {}", key_text(key), names(several))
-                .into())
-        }
-    }
+    let Some(only) = found.pop() else { return Ok(None) };
+    Ok(Found::read(redis, &only.key, NonZeroU8::MAX).await.or(Some(only)))
 }
 
-/// Ends the statement that a key is free. It is a part of the result, because the operator may mean
-/// a key that was not read, and a script may not show stderr.
-pub(crate) fn caveat(redis: &Redis) -> &'static str {
-    if redis.is_complete() {
-        ""
-    } else {
-        ", but another spelling of it, its semaphore or its job could not be read"
-    }
-}
-
-/// Prints why a key may be free although the operator expects a lock.
-pub(crate) async fn explain_free(redis: &Redis, key: &LockKey) {
-    if let Some(visible) = name_invisible(key)
-        && let Ok(Some(visible)) = find(redis, &visible).await
-        && (redis.exists(&visible).await || !held_places(redis, &visible, NonZeroU8::MAX).await.is_empty())
-    {
-        errln!("Did you mean {}? That key is held.", key_text(&visible));
-    }
-    redis.suspect_prefix();
-}
-
-async fn matching(keys: &[LockKey], test: impl AsyncFn(&LockKey) -> bool) -> Vec<LockKey> {
-    let results: Vec<_> = stream::iter(keys).map(|key| test(key)).buffered(AT_A_TIME).collect().await;
-    keys.iter().zip(results).filter(|(_, matches)| *matches).map(|(key, _)| key.clone()).collect()
-}
-
-pub(crate) async fn has_record(redis: &Redis, key: &LockKey) -> bool {
-    let Ok(record) = record_key(key) else { return false };
-    matches!(redis.holder(&record).await, Ok(Some(_)))
+async fn read_all(redis: &Redis, keys: &[LockKey], last: NonZeroU8) -> Vec<Found> {
+    let reads = stream::iter(keys).map(|key| Found::read(redis, key, last)).buffered(AT_A_TIME);
+    reads.filter_map(async |found| found).collect().await
 }
 
 /// How many places are read for all other spellings of a key together. That is each possible place

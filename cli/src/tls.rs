@@ -86,5 +86,6 @@ pub(crate) fn with_option_names(message: impl Display) -> String {
         .to_string()
         .replace("`ca_certificates`", "--redis-ca")
         .replace("`client_certificate`", "--redis-cert and --redis-key")
+        .replace("translate it with `map_address`", "run this command on a host that can reach it")
         .replace("`server_name`", "--redis-server-name")
 }

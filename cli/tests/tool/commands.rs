@@ -16,7 +16,7 @@ use tower_redis_lock::store::OwnerToken;
 use tower_redis_lock::telemetry::KeyDisplay;
 use tower_redis_lock::{LockKey, OwnerLabel, RedisStore};
 
-use crate::{command, failure, locks, locks_at, output, start};
+use crate::{HELD, command, failure, locks, locks_at, output, start};
 
 #[tokio::test]
 async fn show_command_accepts_the_keys_printed_by_the_list_command() {
@@ -68,17 +68,17 @@ async fn release_command_frees_a_lock_with_the_token_printed_by_the_show_command
         let () = redis.command(&["SET", "shop:order:42", value]).await;
         let shown = output(&mut locks(&redis, &["show", "order:42"])).await;
         let token = shown.iter().find_map(|line| line.strip_prefix("token")).unwrap().trim_start();
-        output(&mut locks(&redis, &["release", "order:42", token, "--yes"])).await;
+        output(&mut locks(&redis, &["release", "order:42", token, "--yes", "--force"])).await;
         assert_eq!(redis.get("shop:order:42").await, None, "{shown:?}");
     }
 }
 
 #[tokio::test]
-async fn release_command_without_yes_keeps_the_key_and_warns_that_yes_deletes_any_data() {
+async fn release_command_without_yes_keeps_the_key_even_with_force() {
     let redis = RedisServer::start().await;
     let () = redis.command(&["SET", "shop:order:42", "paid"]).await;
     for (token, state) in [("paid", "order:42 is held"), ("other", "order:42 is not held")] {
-        let answer = output(&mut locks(&redis, &["release", "order:42", token])).await.concat();
+        let answer = output(&mut locks(&redis, &["release", "order:42", token, "--force"])).await.concat();
         assert!(answer.contains(&format!("{state} under this token. Nothing was changed: ")), "{answer}");
         assert!(answer.contains("--yes deletes the key") && answer.contains("program's data"), "{answer}");
         assert_eq!(redis.get("shop:order:42").await.as_deref(), Some("paid"));
@@ -88,7 +88,7 @@ async fn release_command_without_yes_keeps_the_key_and_warns_that_yes_deletes_an
 #[tokio::test]
 async fn release_command_fails_with_the_wrong_token() {
     let redis = RedisServer::start().await;
-    let () = redis.command(&["SET", "shop:order:42", "token"]).await;
+    let () = redis.command(&["SET", "shop:order:42", HELD]).await;
     let mut release = locks(&redis, &["release", "order:42", "other", "--yes"]);
     let mut release = start(&mut release);
     assert!(!release.wait_exit(secs(60)).await.success());
@@ -163,7 +163,7 @@ async fn cli_strips_the_prefix_from_a_key_argument_unless_the_unstripped_key_exi
     for (key, token) in [("shop:1", "one"), ("shop:2", "twice")] {
         let shown = output(&mut locks(&redis, &["show", key])).await;
         assert!(shown.last().unwrap().ends_with(token), "{shown:?}");
-        output(&mut locks(&redis, &["release", key, token, "--yes"])).await;
+        output(&mut locks(&redis, &["release", key, token, "--yes", "--force"])).await;
     }
     assert_eq!(redis.keys("*").await, [("shop:2".to_owned(), -1)]);
 }

@@ -17,17 +17,13 @@ use test_support::redis_server::RedisServer;
 use test_support::running::Running;
 use tower_redis_lock::{LockKey, Locker, OwnerLabel, RedisStore, Schedule};
 
-use crate::{locks, output};
+use crate::{FINISHED, HELD, locks, output, run};
 
 /// Two ticks, a day apart, and their dates.
 const OLD: u64 = 1_700_000_000_000;
 const NEW: u64 = 1_700_086_400_000;
 const OLD_DATE: &str = "2023-11-14T22:13:20Z";
 const NEW_DATE: &str = "2023-11-15T22:13:20Z";
-
-/// The token of a holder, and that of a lock which is kept after its work.
-const HELD: &str = "0123456789ab4def8123456789abcdef";
-const FINISHED: &str = "0123456789ab8def8123456789abcdef";
 
 fn instance(redis: &RedisServer, name: &str) -> Locker {
     let settings = ttl_and_wait(secs(300), secs(60)).command_timeout(secs(10));
@@ -311,4 +307,61 @@ async fn jobs_command_lists_3000_jobs_with_at_most_about_two_reads_each() {
     drop(jobs.stdout.take());
     eventually("the end of locks", secs(60), async || jobs.try_wait().unwrap().is_some()).await;
     assert!(jobs.wait().unwrap().success());
+}
+
+#[tokio::test]
+async fn release_of_a_hung_job_frees_its_mark_so_that_the_retry_begins() {
+    let redis = RedisServer::start().await;
+    let ((daily, _), locker) = (due_now(), instance(&redis, "shop-1"));
+    let _jobs = [LockKey::of_job("bills"), key("report:7")].map(|key| start(&locker, &key, &daily, None));
+    for (text, record) in [("bills", "shop:job::bills:record"), ("report:7", "shop:job:::report:7:record")] {
+        until_recorded(&redis, record, "running").await;
+        let shown = show(&redis, text).await;
+        let token = shown.rsplit_once("token      ").unwrap().1;
+        let tick = redis.get(record).await.unwrap().split(',').nth(2).unwrap().to_owned();
+        let mark = record.replace("record", &tick);
+        let hung = redis.get(&mark).await;
+        let dry = output(&mut locks(&redis, &["release", text, token])).await.concat();
+        assert!(dry.contains("mark") && hung.is_some() && redis.get(&mark).await == hung, "{dry}");
+        let released = output(&mut locks(&redis, &["release", text, token, "--yes"])).await.concat();
+        assert!(released.contains("mark") && redis.get(&mark).await != hung, "{released}");
+        // The mark would block the retry for its TTL of 5 minutes.
+        until_recorded(&redis, record, &format!("running,{tick},2,")).await;
+    }
+}
+
+#[tokio::test]
+async fn release_of_a_job_keeps_a_finished_mark_and_the_mark_of_a_retry_and_reports_a_refused_one() {
+    let redis = RedisServer::start().await;
+    let (mark, token) = (format!("shop:job::bills:{NEW}"), format!("{HELD}:old-1"));
+    store_record(&redis, "bills", &format!("3,running,{NEW},1,0,-,{NEW},8")).await;
+    let release = async |url: &str, value: &str| {
+        let () = redis.command(&["MSET", "shop:job::bills", &token, &mark, value]).await;
+        let ended = run(&mut locks(&redis, &["release", "bills", &token, "--yes", "--redis-url", url])).await;
+        assert_eq!(redis.get("shop:job::bills").await, None, "{ended:?}");
+        (ended.code, redis.get(&mark).await.unwrap_or_default())
+    };
+    assert_eq!(release(&redis.url(), FINISHED).await, (0, FINISHED.to_owned()));
+
+    // A retry takes the mark as soon as the job's key is released.
+    let (client, of_retry, name) =
+        (redis::Client::open(redis.url()).unwrap(), format!("{HELD}:retry"), mark.clone());
+    let retrying = front(&redis, move |words, _| {
+        if words.last().is_some_and(|last| last.ends_with(":old-1")) {
+            let () = client.get_connection().unwrap().set(&name, &of_retry).unwrap();
+        }
+        Verdict::Pass
+    });
+    assert_eq!(release(&retrying, HELD).await, (0, format!("{HELD}:retry")));
+    let refusing = front(&redis, |words, _| match words.last() {
+        Some(&HELD) => Verdict::Refuse("ERR no upstream host".to_owned()),
+        _ => Verdict::Pass,
+    });
+    assert_eq!(release(&refusing, HELD).await, (3, HELD.to_owned()));
+
+    let free = output(&mut locks(&redis, &["release", "bills", &token, "--yes"])).await.concat();
+    assert!(
+        free.contains("free already") && free.contains(&format!("locks show job::bills:{NEW}")),
+        "{free}"
+    );
 }

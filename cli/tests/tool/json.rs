@@ -32,7 +32,7 @@ async fn key_and_label_with_any_bytes_are_strings_that_lead_back_to_their_lock()
         let digest = list["locks"][0]["digest"].as_str().unwrap();
         let mut lock = json!({
             "key": text, "key_hex": hex, "digest": digest, "holder": format!("01234567… {label}"),
-            "label": label, "ttl_ms": -1, "held_ms": null,
+            "label": label, "kind": "lock", "ttl_ms": -1, "held_ms": null,
         });
         assert_eq!(
             list,
@@ -67,7 +67,7 @@ async fn jobs_and_show_give_the_fields_of_a_record() {
             "last_success": "1970-01-01T00:00:01Z", "complete": true,
         });
         assert_eq!(shown["job"], expected);
-        for field in ["digest", "key_hex", "holder", "label", "ttl_ms"] {
+        for field in ["digest", "key_hex", "holder", "label", "kind", "ttl_ms"] {
             expected[field] = shown[field].clone();
         }
         expected["key"] = json!(key);

@@ -2,15 +2,21 @@
 #![cfg(unix)] // The support library pauses and ends processes with signals.
 #![allow(clippy::disallowed_methods, reason = "the rules of the library do not apply")]
 
+mod advice;
 mod commands;
+mod digests;
+mod empty;
+mod failover;
 mod frozen;
 mod inspect;
 mod jobs;
 mod json;
+mod kinds;
 mod list;
 mod options;
 mod output;
 mod pasted;
+mod places;
 mod runbook;
 mod spellings;
 
@@ -25,6 +31,10 @@ use test_support::redis_server::RedisServer;
 use test_support::running::Running;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_locks");
+
+/// The token of a holder, and that of a lock which is kept after its work.
+const HELD: &str = "0123456789ab4def8123456789abcdef";
+const FINISHED: &str = "0123456789ab8def8123456789abcdef";
 
 /// The folder that a shell needs on its `PATH`.
 fn folder() -> &'static Path {

@@ -3,7 +3,7 @@
 use test_support::redis_server::RedisServer;
 use test_support::tls::Certificates;
 
-use crate::{command, failure, locks_at, output, run};
+use crate::{command, failure, locks_at, output, run, serve};
 
 /// No Redis listens here.
 const NOWHERE: &str = "rediss://127.0.0.1:1/";
@@ -85,4 +85,18 @@ async fn secret_in_the_wrong_place_appears_in_no_error_and_no_help() {
         let error = failure(&mut locks_at(NOWHERE, arguments)).await;
         assert!(error.starts_with("error: ") && !error.contains("hunter2"), "{error}");
     }
+}
+
+#[tokio::test]
+async fn missing_url_is_an_error_that_names_the_option_and_the_variable_except_for_hot_and_digest() {
+    // With a default, the commands below would reach a server that does not belong to this test.
+    assert!(!output(command().arg("--help")).await.concat().contains("[default:"));
+    for arguments in [&["doctor"][..], &["list"], &["jobs"], &["show", "k"], &["release", "k", "t"]] {
+        let ended = run(command().args(arguments).env("LOCK_PREFIX", "shop")).await;
+        assert!(ended.code == 2 && ended.stdout.is_empty(), "{ended:?}");
+        assert!(ended.stderr.contains("--redis-url") && ended.stderr.contains("REDIS_URL"), "{ended:?}");
+    }
+    let (port, _server) = serve(axum::Router::new()).await;
+    assert!(failure(command().args(["hot", &format!("127.0.0.1:{port}")])).await.contains("404"));
+    output(command().args(["--prefix", "shop", "digest", "k"])).await;
 }

@@ -11,7 +11,7 @@ use test_support::redis_server::RedisServer;
 use test_support::running::Running;
 use tower_redis_lock::inspect::InspectService;
 
-use crate::locks;
+use crate::{HELD, locks};
 
 /// As in `locks list | head` after `head` has ended.
 fn closed_pipe() -> PipeWriter {
@@ -33,7 +33,7 @@ async fn run(command: &mut Command) -> (Option<i32>, String) {
 /// A Redis in which `order:42` is held, and the address of a debug page.
 async fn service() -> (RedisServer, String, impl Sized) {
     let redis = RedisServer::start().await;
-    let () = redis.command(&["SET", "shop:order:42", "token"]).await;
+    let () = redis.command(&["SET", "shop:order:42", HELD]).await;
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let page = InspectService::new(tolerant_locker(&redis.url(), "shop"));
@@ -53,8 +53,8 @@ fn commands(debug_page: &str) -> [Vec<&str>; 11] {
         vec!["show", "order:42 "],
         vec!["digest", "order:42"],
         vec!["digest", "shop:order:4 2"],
-        vec!["release", "order:42", "token"],
-        vec!["release", "order:43", "token", "--yes"],
+        vec!["release", "order:42", HELD],
+        vec!["release", "order:43", HELD, "--yes"],
     ]
 }
 
@@ -75,7 +75,7 @@ async fn closed_pipe_changes_neither_the_status_nor_the_error_output_of_any_comm
 #[tokio::test]
 async fn release_into_a_closed_pipe_fails_with_the_wrong_token_and_releases_with_the_right_one() {
     let (redis, ..) = service().await;
-    for (token, code, left) in [("other", 1, Some("token")), ("tok", 1, Some("token")), ("token", 0, None)] {
+    for (token, code, left) in [("other", 1, Some(HELD)), (&HELD[..8], 1, Some(HELD)), (HELD, 0, None)] {
         let mut release = locks(&redis, &["release", "order:42", token, "--yes"]);
         assert_eq!(run(release.stdout(closed_pipe()).stderr(closed_pipe())).await.0, Some(code), "{token}");
         assert_eq!(redis.get("shop:order:42").await.as_deref(), left, "{token}");

@@ -11,10 +11,10 @@ use tower_redis_lock::inspect::InspectService;
 use tower_redis_lock::telemetry::KeyDisplay;
 use tower_redis_lock::{LockKey, Locker, RedisStore};
 
-use crate::{command, failure, folder, locks, output, run};
+use crate::{HELD, command, failure, folder, locks, output};
 
 /// Keys that a log, `redis-cli` or a shell treats specially, each with the form that `list` prints.
-const KEYS: [(&[u8], &str); 15] = [
+const KEYS: [(&[u8], &str); 18] = [
     ("order:müller".as_bytes(), "order:müller"),
     (b"order:o'brien", "order:o'brien"),
     (br#""quoted""#, r#""quoted""#),
@@ -28,35 +28,38 @@ const KEYS: [(&[u8], &str); 15] = [
     (b"  a b  ", r"\u{20}\u{20}a b\u{20}\u{20}"),
     (br"C:\new ", r"C:\\new\u{20}"),
     ("\u{3000}a\u{a0}b\u{a0}".as_bytes(), "\\u{3000}a\u{a0}b\\u{a0}"),
+    ("\"שלום\u{200f}\"".as_bytes(), r#""שלום\u{200f}""#),
+    (b"\"a\\\xff\"", r#""a\\\xff""#),
+    (b"page\x0c\x1b", r"page\u{c}\u{1b}"),
     (b"~", "~"),
     (b"-1", "-1"),
 ];
 
-fn key(bytes: &[u8]) -> LockKey {
+pub(crate) fn key(bytes: &[u8]) -> LockKey {
     LockKey::without_escaping(bytes).unwrap()
 }
 
 /// Runs a command that has to succeed, and returns its stdout and its stderr.
-fn streams(command: &mut Command) -> (String, String) {
+pub(crate) fn streams(command: &mut Command) -> (String, String) {
     let output = output_of(command);
     assert!(output.status.success(), "{command:?}: {output:?}");
     (String::from_utf8(output.stdout).unwrap(), String::from_utf8(output.stderr).unwrap())
 }
 
-fn field<'a>(shown: &'a str, name: &str) -> &'a str {
+pub(crate) fn field<'a>(shown: &'a str, name: &str) -> &'a str {
     let value = shown.lines().find_map(|line| line.strip_prefix(&format!("{name:11}")));
     value.unwrap_or_else(|| panic!("no {name} in {shown:?}"))
 }
 
 /// `digest` on a port where no Redis listens.
-fn digest(text: &str) -> (String, String) {
+pub(crate) fn digest(text: &str) -> (String, String) {
     let mut digest = command();
     digest.env("REDIS_URL", "redis://127.0.0.1:1").env("LOCK_PREFIX", "shop");
     streams(digest.args(["digest", "--", text]))
 }
 
 /// A locker that logs its keys instead of their digests.
-fn plain_locker(redis: &RedisServer) -> Locker {
+pub(crate) fn plain_locker(redis: &RedisServer) -> Locker {
     let locker = builder_on(RedisStore::new(&redis.url()).unwrap(), "shop", tolerant());
     locker.show_keys(KeyDisplay::Plain).build().unwrap()
 }
@@ -110,10 +113,10 @@ async fn key_that_contains_a_backslash_wins_over_its_unescaped_form() {
     let texts = [(r"a\x41", r"a\x41", "aA"), (r"b\x41%", r"b\x41%25", "bA%"), (&long, &long, &short)];
     for (text, stored, unescaped) in texts {
         let (stored_key, other_key) = (format!("shop:{stored}"), format!("shop:{unescaped}"));
-        let () = redis.command(&["MSET", &stored_key, "token", &other_key, "token"]).await;
-        let answer = output(&mut locks(&redis, &["release", text, "token", "--yes"])).await;
+        let () = redis.command(&["MSET", &stored_key, HELD, &other_key, HELD]).await;
+        let answer = output(&mut locks(&redis, &["release", text, HELD, "--yes"])).await;
         assert!(answer[0].starts_with(&format!("{stored} is released")), "{answer:?}");
-        assert_eq!((redis.get(&stored_key).await, redis.get(&other_key).await), (None, Some("token".into())));
+        assert_eq!((redis.get(&stored_key).await, redis.get(&other_key).await), (None, Some(HELD.into())));
     }
 }
 
@@ -178,9 +181,8 @@ async fn answer_for_another_spelling_is_pointed_out_but_a_removed_prefix_is_not(
         ("/a%20b", "/a%20b", false),
         ("shop:/a b", "/a b", false),
     ] {
-        let () = redis.command(&["SET", &format!("shop:{held}"), "token"]).await;
-        let commands =
-            [&["show", given][..], &["release", given, "token"], &["release", given, "token", "--yes"]];
+        let () = redis.command(&["SET", &format!("shop:{held}"), HELD]).await;
+        let commands = [&["show", given][..], &["release", given, HELD], &["release", given, HELD, "--yes"]];
         for arguments in commands {
             let (_, notes) = streams(&mut locks(&redis, arguments));
             let is_noted = notes.contains(OTHER_SPELLING) && notes.contains(given);
@@ -205,6 +207,8 @@ async fn key_with_the_text_around_it_gives_the_answer_of_the_key_alone() {
             "\"order:ID\"\r",
             r#" 1) "shop:order:ID""#,
             r#"lock lost key="shop:order:ID" reason="deleted""#,
+            r#"fields_key="shop:order:ID""#,
+            "lock.key=shop:order:ID reason=deleted",
             r#"{"log":"lock lost key=\"shop:order:ID\"\n"}"#,
         ] {
             assert_eq!(output(&mut locks(&redis, &["show", &text.replace("ID", id)])).await, alone, "{text}");
@@ -227,11 +231,11 @@ async fn token_is_accepted_as_show_prints_it_and_with_added_quotes_or_whitespace
     let redis = RedisServer::start().await;
     let () = redis.command(&["SET", "shop:k", "token "]).await;
     let (shown, _) = streams(&mut locks(&redis, &["show", "k"]));
-    streams(&mut locks(&redis, &["release", "k", field(&shown, "token"), "--yes"]));
+    streams(&mut locks(&redis, &["release", "k", field(&shown, "token"), "--yes", "--force"]));
     assert_eq!(redis.get("shop:k").await, None);
     for pasted in ["\"token\"", "token ", "token\r", " `token`\n"] {
         let () = redis.command(&["SET", "shop:k", "token"]).await;
-        streams(&mut locks(&redis, &["release", "k", pasted, "--yes"]));
+        streams(&mut locks(&redis, &["release", "k", pasted, "--yes", "--force"]));
         assert_eq!(redis.get("shop:k").await, None, "{pasted}");
     }
 }
@@ -263,7 +267,7 @@ async fn hint_of_release_shows_the_lock_if_it_is_pasted_into_a_shell() {
 #[tokio::test]
 async fn hint_repeats_the_options_of_the_command_but_no_password() {
     let redis = RedisServer::start().await;
-    let () = redis.command(&["MSET", "my shop:1", "token", "my shop:-1", "token"]).await;
+    let () = redis.command(&["MSET", "my shop:1", HELD, "my shop:-1", HELD]).await;
     let () = redis.command(&["ACL", "SETUSER", "ops", "on", ">hunter2", "~*", "+@all"]).await;
     let release = async |url: &str, key: &str| {
         let options = ["--redis-url", url, "release", "--prefix", "my shop", "--yes", "--", key, "other"];
@@ -274,85 +278,6 @@ async fn hint_repeats_the_options_of_the_command_but_no_password() {
     }
     let error = release(&redis.url().replace("//", "//ops:hunter2@"), "1").await;
     assert!(error.contains("--redis-url=YOUR_URL") && !error.contains("hunter2"), "{error}");
-}
-
-#[tokio::test]
-async fn digest_from_a_log_line_shows_its_lock_or_fails_if_the_user_may_not_scan() {
-    let redis = RedisServer::start().await;
-    let (locker, order) = (tolerant_locker(&redis.url(), "shop"), key(b"order:42"));
-    let _guard = locker.acquire_unsupervised(&order).await.unwrap();
-    let logged = locker.shown_key(&order);
-    let in_json = format!(r#""key":"{logged}","#);
-    let line = format!(r#"lock="bills" key={logged} reason="deleted" held_for=1.2s"#);
-    for text in [
-        logged.to_uppercase(),
-        format!("{logged}/1"),
-        format!("key={logged}\n"),
-        format!("`{logged}`"),
-        format!("WARN request{{api_key=1 uri=/{}?key=2}}: lock lost {line}", "x".repeat(256)),
-        format!("lock lost \x1b[3mkey\x1b[0m\x1b[2m=\x1b[0m{logged}"),
-        format!("lock lost, key: {logged}, reason: deleted"),
-        format!(r#"{{"message":"lock lost",{in_json}"reason":"deleted"}}"#),
-        in_json,
-        line,
-    ] {
-        assert_eq!(field(&streams(&mut locks(&redis, &["show", &text])).0, "key"), "order:42");
-        assert!(digest(&text).1.contains("looks like a digest"), "{text}");
-    }
-    let two = run(&mut locks(&redis, &["show", &format!("a key=4111111111111111\nb key={logged}")])).await;
-    assert!(two.code == 2 && two.stderr.contains("several keys"), "{two:?}");
-    for absent in [format!("{logged}/2"), "4111111111111111".to_owned()] {
-        let (answer, notes) = streams(&mut locks(&redis, &["show", &absent]));
-        assert_eq!(answer, format!("no held lock has the key or digest {absent}\n"));
-        assert!(notes.contains("The prefix is"), "{notes}");
-    }
-
-    let () = redis.command(&["ACL", "SETUSER", "default", "-scan"]).await;
-    for arguments in [&["show", &logged][..], &["release", &logged, "token", "--yes"]] {
-        let refused = run(&mut locks(&redis, arguments)).await;
-        assert!(refused.code == 1 && refused.stdout.is_empty(), "{refused:?}");
-        assert!(refused.stderr.contains("digest") && refused.stderr.contains("administrator"), "{refused:?}");
-    }
-    // With its prefix, a key of 16 digits is no digest.
-    assert_eq!(
-        output(&mut locks(&redis, &["show", "shop:4111111111111111"])).await,
-        ["4111111111111111 is free"]
-    );
-}
-
-#[tokio::test]
-async fn key_or_digest_of_a_semaphore_whose_first_place_is_free_shows_another_place() {
-    let redis = RedisServer::start().await;
-    let (locker, export) =
-        (tolerant_locker(&redis.url(), "shop"), key(b"export").at_most(3.try_into().unwrap()));
-    let () = redis
-        .command(&["MSET", "shop:place:2:{shop:export}", "two", "shop:place:3:{shop:export}", "three"])
-        .await;
-    let logged = locker.shown_key(&export);
-    let (shown, notes) = streams(&mut locks(&redis, &["show", &logged]));
-    assert!(field(&shown, "token") == "two" && notes.contains(&format!("{logged}/3")), "{shown}{notes}");
-    let list = output(&mut locks(&redis, &["list"])).await;
-    assert_eq!(list[0].find("KEY"), list[1].find("place:"), "{list:#?}");
-
-    let () = redis.command(&["ACL", "SETUSER", "default", "-scan"]).await;
-    assert_eq!(streams(&mut locks(&redis, &["show", "export"])), (shown, notes));
-    let () = redis.command(&["SET", "shop:place:255:{shop:t:a%3Ab}", "last"]).await;
-    for text in ["t:a%3Ab", "t:a:b"] {
-        assert_eq!(field(&streams(&mut locks(&redis, &["show", text])).0, "token"), "last");
-    }
-}
-
-#[tokio::test]
-async fn held_key_of_16_digits_and_free_keys_of_other_shapes_are_not_called_digests() {
-    let redis = RedisServer::start().await;
-    let () = redis.command(&["SET", "shop:0123456789abcdef", "token"]).await;
-    let (shown, notes) = streams(&mut locks(&redis, &["show", "0123456789abcdef"]));
-    assert_eq!((field(&shown, "token"), &*notes), ("token", ""));
-    for text in ["0123456789abcde", "0123456789abcdef0", "0123456789abcdeg", "0123456789abcdef/x"] {
-        let (answer, notes) = streams(&mut locks(&redis, &["show", text]));
-        assert_eq!(answer, format!("{text} is free\n"));
-        assert!(notes.contains("The prefix is") && !notes.contains("digest"), "{notes}");
-    }
 }
 
 #[tokio::test]
@@ -398,5 +323,30 @@ async fn plain_key_of_an_instance_is_printed_in_the_form_of_list() {
     for arguments in [&["hot", &inspect][..], &["list", "--inspect", &inspect]] {
         let text = output(&mut locks(&redis, arguments)).await.concat();
         assert!(text.contains("shop:order:müller") && !text.contains('\\'), "{text}");
+    }
+}
+
+#[tokio::test]
+async fn each_key_that_list_prints_finds_its_own_lock_in_the_table_and_in_json() {
+    let redis = RedisServer::start().await;
+    let locker = tolerant_locker(&redis.url(), "shop");
+    let (long, mut guards) = ("x".repeat(300), Vec::new());
+    // The first text is that of a key in `KEYS`, without its quotes.
+    for bytes in ["שלום\u{200f}".as_bytes(), long.as_bytes(), b"q key=~ key=-1", b"0123456789abcdef  x"]
+        .into_iter()
+        .chain(KEYS.map(|(bytes, _)| bytes))
+    {
+        guards.push(locker.acquire_unsupervised(&key(bytes)).await.unwrap());
+    }
+    let (table, json) =
+        (streams(&mut locks(&redis, &["list"])).0, streams(&mut locks(&redis, &["list", "--json"])).0);
+    let in_json = json.split(r#"{"key":"#).skip(1).map(|rest| rest.split_once(r#","key_hex""#).unwrap().0);
+    assert_eq!(in_json.clone().count(), guards.len());
+    for (row, in_json) in table.lines().skip(1).zip(in_json) {
+        let listed = row[40..].rsplit_once("  ").unwrap().0.trim_end();
+        for text in [row, listed, in_json] {
+            let (shown, _) = streams(&mut locks(&redis, &["show", "--", text]));
+            assert_eq!(field(&shown, "digest"), &row[..16], "{text}");
+        }
     }
 }
