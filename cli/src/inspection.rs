@@ -5,12 +5,15 @@ use std::error::Error;
 use std::iter::successors;
 use std::time::Duration;
 
+use base64::prelude::{BASE64_STANDARD, Engine};
 use futures_util::future::join_all;
 use http_body_util::{BodyExt, Empty};
-use hyper::Uri;
 use hyper::body::Bytes;
+use hyper::header::AUTHORIZATION;
+use hyper::{Request, Uri};
 use hyper_util::client::legacy::Client;
 use hyper_util::rt::TokioExecutor;
+use percent_encoding::percent_decode_str;
 use serde_json::Value;
 use tokio::time::timeout;
 use tower_redis_lock::store::OwnerToken;
@@ -125,9 +128,17 @@ async fn inspection(url: Uri) -> Result<Value> {
 /// Reads a URL, which may lack `http://`. The error does not repeat it, because of its password.
 fn url(text: &str) -> Result<Uri> {
     let text = text.trim().trim_matches(['"', '\'']);
-    let has_scheme =
-        text.split_once("://").is_some_and(|(scheme, _)| scheme.chars().all(char::is_alphabetic));
-    let text = if has_scheme { text.to_owned() } else { format!("http://{text}") };
+    let text = match text.split_once("://").filter(|(scheme, _)| scheme.chars().all(char::is_alphabetic)) {
+        Some((scheme, rest)) if scheme.eq_ignore_ascii_case("http") => format!("http://{rest}"),
+        Some(_) => {
+            return Err(
+                "only http:// is supported for an instance, not https:// or another scheme: give the \
+                instance's own port instead of a proxy with TLS, or forward that port, as with ssh -L"
+                    .into(),
+            );
+        }
+        None => format!("http://{text}"),
+    };
     let url: Uri = text.parse().map_err(|error| {
         format!("the URL of an instance is invalid ({error}): write it as 10.0.0.7:3000{USUAL_PATH}")
     })?;
@@ -144,6 +155,13 @@ fn url(text: &str) -> Result<Uri> {
 fn name_of(url: &Uri) -> String {
     let host = url.authority().and_then(|authority| authority.as_str().rsplit('@').next());
     format!("{}{}", host.unwrap_or_default(), url.path())
+}
+
+/// The value of the header `Authorization`, if the URL has a user or a password.
+fn basic_login(url: &Uri) -> Option<String> {
+    let (login, _) = url.authority()?.as_str().rsplit_once('@')?;
+    let login = if login.contains(':') { login.to_owned() } else { format!("{login}:") };
+    Some(format!("Basic {}", BASE64_STANDARD.encode(Vec::from_iter(percent_decode_str(&login)))))
 }
 
 /// If the URL has no path, the page can be at the root or at the usual path.
@@ -166,7 +184,11 @@ async fn page_at(url: &Uri) -> Result<Value> {
         format!("cannot read {name}: {}", cause.unwrap_or(error))
     };
     let client = Client::builder(TokioExecutor::new()).build_http::<Empty<Bytes>>();
-    let response = client.get(url.clone()).await.map_err(|error| unreadable(&error))?;
+    let mut request = Request::get(url);
+    if let Some(login) = basic_login(url) {
+        request = request.header(AUTHORIZATION, login);
+    }
+    let response = client.request(request.body(Empty::new())?).await.map_err(|error| unreadable(&error))?;
     if !response.status().is_success() {
         return Err(format!("{name} answers {}", response.status()).into());
     }
