@@ -3,6 +3,9 @@
 //! `options` has the command line and the manual. Each command has a module of its name, and reads
 //! through `redis`, which continues without a master that has failed.
 
+#[cfg(not(any(feature = "tls-rustls-aws-lc", feature = "tls-rustls-ring")))]
+compile_error!("enable the feature `tls-rustls-aws-lc` or `tls-rustls-ring`");
+
 mod digest;
 mod doctor;
 mod empty;

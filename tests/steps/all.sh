@@ -2,7 +2,9 @@
 # The steps of tests/run.sh. Each runs in a subshell with `set -e`, in the root of the repository.
 
 # Selects the library and the tool. Built together, the tool reuses the dependencies of the library's tests.
-with_tool=(--package tower-redis-lock --package tower-redis-lock-cli)
+# They use ring, because aws-lc is slow to build. The step `tool` tries the tool's default.
+with_tool=(--package tower-redis-lock --package tower-redis-lock-cli --no-default-features
+  --features tower-redis-lock-cli/tls-rustls-ring)
 
 source tests/steps/tools.sh
 source tests/steps/tests.sh
@@ -25,14 +27,14 @@ install_programs_for() { # STEP...
         programs+=("${redis[@]}" prometheus=prometheus python3=python3 jq=jq curl=curl)
         [ "$step" != dashboards ] || programs+=(prometheus-alertmanager=prometheus-alertmanager)
         ;;
-      package | upgrade) programs+=("${redis[@]}" git=git openssl=openssl python3=python3) ;;
+      package | tool | upgrade) programs+=("${redis[@]}" git=git openssl=openssl python3=python3) ;;
       applications | own-exporter)
         programs+=("${redis[@]}" openssl=openssl prometheus=prometheus python3=python3)
         programs+=(pkg-config=pkg-config /usr/include/openssl/ssl.h=libssl-dev)
         ;;
       pages) programs+=(git=git proot=proot) ;;
       links | requirements) programs+=(python3=python3) ;;
-      scripts | licences | tool) programs+=(git=git) ;;
+      scripts | licences) programs+=(git=git) ;;
     esac
     case $step in
       dashboards | versions | scripts | licences) has_micromamba "the step '$step' will fail" ;;

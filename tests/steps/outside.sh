@@ -96,9 +96,15 @@ step_package() {
 step_tool() {
   local checkout=$PWD
   build_outside
+  [ "$(cargo package --list --allow-dirty --package tower-redis-lock-cli | grep -cxE 'README.md|LICENSE-(APACHE|MIT)')" = 3 ]
+  cmp LICENSE-APACHE cli/LICENSE-APACHE
+  cmp LICENSE-MIT cli/LICENSE-MIT
   cd "$outside" || exit
   cargo install --debug --locked --root path --path "$checkout/cli"
-  cargo install --debug --locked --root git --git "file://$checkout" tower-redis-lock-cli
+  cargo install --debug --locked --root git --git "file://$checkout" tower-redis-lock-cli \
+    --no-default-features --features tls-rustls-ring
+  "$checkout/tests/steps/tool-over-tls.sh" path/bin/locks P-521
+  "$checkout/tests/steps/tool-over-tls.sh" git/bin/locks P-256
   cmp <(path/bin/locks --prefix shop: digest order:42) <(printf shop:order:42 | sha256sum | cut -c-16)
   git/bin/locks --version
 }
