@@ -1,9 +1,10 @@
 //! The advice in an error fits the situation.
 
+use test_support::eventually::{eventually, secs};
 use test_support::redis_server::RedisServer;
 use test_support::sentinels::Sentinel;
 
-use crate::{failure, locks_at, run};
+use crate::{failure, locks, locks_at, output, run};
 
 #[tokio::test]
 async fn dead_or_frozen_master_of_a_sentinel_is_first_said_to_be_down_or_failing_over() {
@@ -24,4 +25,27 @@ async fn dead_or_frozen_master_of_a_sentinel_is_first_said_to_be_down_or_failing
     }
     // No sentinel has named the address in a URL.
     assert!(!failure(&mut locks_at(&dead.url(), &["list"])).await.contains(DOWN));
+}
+
+#[tokio::test]
+async fn doctor_advises_a_third_master_instead_of_partial_coverage_for_a_cluster_of_two() {
+    let start = || RedisServer::start_with(&["--cluster-enabled", "yes"]);
+    let (first, second) = tokio::join!(start(), start());
+    let () = first.command(&["CLUSTER", "ADDSLOTSRANGE", "0", "8191"]).await;
+    let () = second.command(&["CLUSTER", "ADDSLOTSRANGE", "8192", "16383"]).await;
+    let myself: String = second.command(&["CLUSTER", "NODES"]).await;
+    let bus_port = myself.split('@').nth(1).unwrap().split([' ', ',']).next().unwrap();
+    let port = second.addr().port().to_string();
+    let () = first.command(&["CLUSTER", "MEET", "127.0.0.1", &port, bus_port]).await;
+    for node in [&first, &second] {
+        let is_up = async || node.command::<String>(&["CLUSTER", "INFO"]).await.contains("cluster_state:ok");
+        eventually("the cluster to be up", secs(60), is_up).await;
+    }
+    for setting in ["yes", "no"] {
+        for node in [&first, &second] {
+            node.config_set("cluster-require-full-coverage", setting).await;
+        }
+        let report = output(&mut locks(&first, &["doctor"])).await.concat();
+        assert!(report.contains("at least three masters") && !report.contains("full-coverage"), "{report}");
+    }
 }

@@ -21,16 +21,23 @@ use crate::store::redis::routing::router::Router;
 const TIMEOUT: Duration = Duration::from_secs(4);
 const ADVICE: &str = "While one master is down, all keys get 503: set cluster-require-full-coverage no \
     on each node.";
+const ON_TWO_MASTERS: &str = "While one master is down, all keys get 503, because the other one is no \
+    majority: use at least three masters.";
 
-/// Warns if any master reveals the setting `yes`. With a single master, the setting changes nothing.
+/// Warns if any master reveals the setting `yes`. With fewer than three masters, the setting changes
+/// nothing, because a cluster that has lost its majority is down anyway.
 pub(super) async fn finding(router: &Router) -> Option<Finding> {
     let keys =
         router.cluster()?.key_of_each_master(|| LockKey::from_parts([OwnerToken::random().as_str()]).ok());
     let masters = router.servers_of(&keys);
+    match masters.len() {
+        0 | 1 => return None,
+        2 => return Some(Finding::weak("coverage", "the cluster has only two masters", ON_TWO_MASTERS)),
+        _ => {}
+    }
     let answers = join_all(masters.iter().map(|master| timeout(TIMEOUT, setting(master)))).await;
     let is_required = answers.into_iter().flatten().flatten().any(|value| value == "yes");
-    (is_required && masters.len() > 1)
-        .then(|| Finding::weak("coverage", "cluster-require-full-coverage is yes", ADVICE))
+    is_required.then(|| Finding::weak("coverage", "cluster-require-full-coverage is yes", ADVICE))
 }
 
 /// Uses a connection of its own, because a proxy without `CONFIG` may close it.
