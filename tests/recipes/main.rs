@@ -12,6 +12,7 @@ mod servers;
 mod sessions;
 mod transactions;
 mod worker;
+mod worker_order;
 
 use std::time::Duration;
 
