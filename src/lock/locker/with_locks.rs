@@ -35,15 +35,21 @@ impl Locker {
     /// A duplicate key is locked once, but `work` gets a handle for each entry. If `keys` is empty, `work` runs
     /// without a lock, and without `max_hold`.
     ///
-    /// Do not call this while holding another lock, such as one acquired by a
-    /// [`LockLayer`](crate::LockLayer): two requests could deadlock until `max_wait` elapses. Each
-    /// key costs as much as a separate lock, so protect a large batch with one key, and limit how
+    /// Each key costs as much as a separate lock, so protect a large batch with one key, and limit how
     /// many keys a client can request.
+    ///
+    /// # Under another lock
+    ///
+    /// You can call this under another lock, such as that of a [`LockLayer`](crate::LockLayer). Nest
+    /// the kinds of keys in the same order everywhere, and take all keys of one kind in one call.
+    /// Otherwise two requests can deadlock until `max_wait` elapses. Write nothing before the inner
+    /// call, because it can be refused. The guide has [the rules and a recipe](crate::guide::keys#nested-locks).
     ///
     /// # How the keys are acquired
     ///
-    /// The call keeps the locks that it already has while waiting for the next one, in sorted order. If any
-    /// lock cannot be acquired, the others are released. Free keys are acquired even if `max_wait` is zero.
+    /// The call sorts its keys by their bytes, whatever their order in `keys`. It keeps the locks that it
+    /// already has while waiting for the next one. If any lock cannot be acquired, the others are
+    /// released. Free keys are acquired even if `max_wait` is zero.
     /// `max_hold` starts when the call has all its locks.
     ///
     /// Free keys take one round trip for each 128, if the call can still wait for 100 ms and has no semaphore
@@ -55,6 +61,10 @@ impl Locker {
     ///
     /// [Semaphore keys](LockKey::at_most) are acquired last, in alphabetical order. For a limit per tenant and a
     /// common limit, [nest two locks](crate::guide::recipes#semaphores) instead.
+    ///
+    /// A permit that the call locks together with an ordinary key
+    /// [ends like that key](crate::guide::guarantees#cancellation-and-timeouts). If the permit is only a
+    /// limit, lock it in a call of its own, inside the call for the ordinary key.
     ///
     /// The keys may include several [places](LockKey::places) (permits) of one semaphore. The call
     /// then waits for those places concurrently. Only one multi-place call per semaphore waits at

@@ -6,6 +6,7 @@
 mod manual_runs;
 mod archive;
 mod authorization;
+mod bids;
 mod cache;
 mod consumer;
 mod cooldown;

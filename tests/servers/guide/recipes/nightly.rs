@@ -264,3 +264,21 @@ async fn renamed_job_repeats_its_last_run_unless_not_before_is_set() {
     assert_eq!(runs("invoices", daily_at(2)).await, [at(2, 0), at(2, 0), at(26, 0)]);
     assert_eq!(runs("invoices", daily_at(2).not_before(at(24, 0))).await, [at(2, 0), at(26, 0)]);
 }
+
+/// "Nested locks" in `guide/keys.md`: a job that kept order 2 while it waited for order 1 would
+/// deadlock with this request.
+#[tokio::test(start_paused = true)]
+async fn job_holds_one_order_at_a_time_so_a_request_for_two_orders_does_not_deadlock_with_it() {
+    let (service, db) = (Service::starting_at(at(2, 0)), Pool::default());
+    db.unsent.lock().extend([2, 1]);
+    start_bills(&service.instance(), db.clone()).unwrap();
+    Work::until_started(1).await;
+    let (other, orders) = (service.instance(), [1, 2].map(|order| lock_key!("order", order).unwrap()));
+    let request = Running::start(async move { other.with_locks(&orders, async |_| Work::started()).await });
+    sleep(secs(1) / 2).await;
+    Work::end(End::Success);
+    assert_eq!(request.end().await.unwrap(), 1);
+    Work::end(End::Success);
+    service.sleep_until(at(2, 1)).await;
+    assert_eq!((db.delivered.lock().len(), db.tries.lock().len()), (2, 1));
+}
