@@ -11,6 +11,7 @@ mod grpc_streams;
 mod servers;
 mod sessions;
 mod transactions;
+mod websockets;
 mod worker;
 mod worker_order;
 

@@ -33,6 +33,11 @@ build_with_recipe() { # PAGE TEXT_IN_THE_RECIPE
   (cd "$app" && cargo build --quiet)
 }
 
+build_as_library() { # PAGE TEXT_IN_THE_RECIPE
+  { echo '#![allow(dead_code)]'; block_with "$1" "$2"; } >"$app/src/lib.rs"
+  (cd "$app" && cargo build --quiet --lib)
+}
+
 berlin_without_zoneinfo() {
   local program=${outside:?}/target/debug/berlin folder hidden=()
   application_with berlin guide/jobs.md 'jiff ='
@@ -56,6 +61,25 @@ key_from_a_uuid() {
 stack_of_layers() {
   application_with layers guide/layers.md 'tower-http ='
   test_page guide/layers.md
+}
+
+# Sets `app` to a copy of the README's quick start, after the page's `cargo add` for that crate.
+application_after_cargo_add() { # NAME PAGE FIRST_CRATE
+  local command
+  echo "building $1"
+  new_application "$1" --path "$PWD" --features prometheus
+  command=$(grep -o "cargo add $3 [^\`]*" "$2")
+  (cd "$app" && sh -ec "$command --quiet")
+}
+
+websockets() {
+  application_after_cargo_add websockets guide/layers.md axum
+  build_as_library guide/layers.md 'fn serve_bids'
+}
+
+export_with_an_id() {
+  application_after_cargo_add export guide/jobs.md uuid
+  build_as_library guide/jobs.md 'fn export('
 }
 
 tests_of_a_user() {
@@ -98,6 +122,8 @@ step_pages() {
   berlin_without_zoneinfo
   key_from_a_uuid
   stack_of_layers
+  websockets
+  export_with_an_id
   tests_of_a_user
   uploads_in_hyper
 }
