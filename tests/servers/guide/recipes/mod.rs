@@ -23,6 +23,7 @@ mod kept_lock;
 mod key_function;
 mod last_scrape;
 mod leader;
+mod max_waiters;
 mod migration;
 mod nightly;
 mod other_process;
