@@ -62,7 +62,9 @@ impl Locker {
     /// [`HeldLock`](crate::HeldLock) into the task.
     ///
     /// Draining affects all clones of this locker, including those with other settings or names. Do
-    /// not call `drain` while holding a lock, or it will wait for its own caller.
+    /// not call `drain` while holding a lock, or it will wait for its own caller. A drained locker stays
+    /// closed. To stop only the jobs of a process, give them
+    /// [a locker of their own](crate::guide::deployment#bluegreen-deployments).
     ///
     /// # Cancel safety
     ///

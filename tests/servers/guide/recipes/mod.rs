@@ -8,6 +8,7 @@ mod archive;
 mod authorization;
 mod bids;
 mod cache;
+mod colours;
 mod consumer;
 mod cooldown;
 mod debug_locks;
