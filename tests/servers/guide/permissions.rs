@@ -1,13 +1,15 @@
 //! Checks what the guide says about Redis permissions.
 
+use std::collections::HashMap;
 use std::fs;
 use std::num::NonZeroU8;
 
 use redis::Value;
 use test_support::cluster::Cluster;
 use test_support::doubles::Tune;
-use test_support::eventually::{ms, secs};
+use test_support::eventually::{eventually_some, ms, secs};
 use test_support::lockers::{redis_locker, ttl_and_wait};
+use test_support::proxy::Proxy;
 use test_support::redis_server::RedisServer;
 use tower_redis_lock::store::LockStore;
 use tower_redis_lock::store::custom::Check;
@@ -58,6 +60,28 @@ async fn startup_check_fails_if_any_documented_redis_permission_is_missing() {
         let result = locker(&format!("redis://locks:PASSWORD@{}", redis.addr())).check().await;
         assert!(result.is_err(), "{missing}");
     }
+}
+
+/// After a slow first connection, the store times another handshake, which ends with its ping.
+#[tokio::test]
+async fn slow_redis_logs_a_denial_for_the_key_of_the_stores_ping_and_locks_still_work() {
+    let redis = RedisServer::start().await;
+    create_documented_user(&redis).await;
+    let proxy = Proxy::to(redis.addr()).await;
+    proxy.delay_replies(ms(600));
+    let key = LockKey::from_parts(["order", "42"]).unwrap();
+    let denial = eventually_some("a denial", secs(60), async || {
+        let locker = locker(&format!("redis://locks:PASSWORD@{}", proxy.addr()));
+        locker.with_lock(&key, async |_| ()).await.unwrap();
+        let log: Vec<HashMap<String, Value>> = redis.command(&["ACL", "LOG"]).await;
+        log.into_iter().find(|entry| entry["reason"] == Value::BulkString("key".into()))
+    })
+    .await;
+    let field = |name: &str| redis::from_redis_value_ref::<String>(&denial[name]).unwrap();
+    let number = field("object").strip_prefix("tower-redis-lock:").map(str::parse::<u32>);
+    assert!(matches!(number, Some(Ok(_))), "{denial:?}");
+    assert!(field("client-info").contains("cmd=evalsha"), "{denial:?}");
+    assert_eq!(redis.keys("tower-redis-lock:*").await, []);
 }
 
 async fn create_documented_user(redis: &RedisServer) {
