@@ -11,7 +11,9 @@ mod grpc_streams;
 mod servers;
 mod sessions;
 mod transactions;
+mod websockets;
 mod worker;
+mod worker_order;
 
 use std::time::Duration;
 

@@ -6,7 +6,9 @@
 mod manual_runs;
 mod archive;
 mod authorization;
+mod bids;
 mod cache;
+mod colours;
 mod consumer;
 mod cooldown;
 mod debug_locks;
@@ -22,6 +24,7 @@ mod kept_lock;
 mod key_function;
 mod last_scrape;
 mod leader;
+mod max_waiters;
 mod migration;
 mod nightly;
 mod other_process;
