@@ -17,6 +17,10 @@ const FIELDS: [&str; 3] = ["key=", "\"key\":", "key: "];
 pub(crate) fn words_in(text: &LockKey) -> Vec<String> {
     let text = readings(text).iter().map(LockKey::as_bytes).collect::<Vec<_>>().join(&b' ');
     let text = without_colours(&String::from_utf8_lossy_owned(text));
+    // The field `holding` lists the other locks of a refused request, which are not the line's subject.
+    let is_holding = |name: &&str| name.trim_end_matches(['=', '"', ':', ' ', '\\']).ends_with("holding");
+    let without_list = |part| Some(str::rsplit_once(part, '[')?.0).filter(is_holding);
+    let text: String = text.split_inclusive(']').map(|part| without_list(part).unwrap_or(part)).collect();
     let words = text.split(|c: char| !c.is_alphanumeric() && !":/-_.%@{".contains(c));
     words.map(|word| word.trim_matches(['-', '_', '.', '{']).to_owned()).collect()
 }

@@ -135,3 +135,23 @@ async fn key_with_an_id_of_16_digits_needs_no_scan() {
         assert_eq!(output(&mut locks(&redis, &["show", &text])).await, [format!("{text} is free")]);
     }
 }
+
+#[tokio::test]
+async fn line_of_a_refused_nested_wait_means_its_key_and_never_a_lock_that_it_was_holding() {
+    let redis = RedisServer::start().await;
+    let (locker, lot, bidder) = (tolerant_locker(&redis.url(), "shop"), key(b"lot:7"), key(b"bidder:3"));
+    let (wanted, held) = (locker.shown_key(&bidder), locker.shown_key(&lot));
+    let lines = [
+        format!(r#"lock not acquired lock="holdings" key={wanted} holding=[{held}] attempts=9"#),
+        format!(r#"{{"fields":{{"key":"{wanted}","holding":"[{held}, and 2 more]"}}}}"#),
+    ];
+    let _lot = locker.acquire_unsupervised(&lot).await.unwrap();
+    for line in &lines {
+        let (shown, _) = streams(&mut locks(&redis, &["show", line]));
+        assert!(shown.contains(&wanted) && !shown.contains("lot:7"), "{shown}");
+    }
+    let _bidder = locker.acquire_unsupervised(&bidder).await.unwrap();
+    for line in &lines {
+        assert_eq!(field(&streams(&mut locks(&redis, &["show", line])).0, "key"), "bidder:3");
+    }
+}
