@@ -6,8 +6,10 @@ use fastrand::Rng;
 use futures_util::future::join_all;
 use test_support::cluster::Cluster;
 use test_support::doubles::key;
+use test_support::doubles::logged::Logged;
 use test_support::doubles::recorded::Recorded;
 use test_support::eventually::{eventually, ms, secs};
+use test_support::instances::{instance_on_this_thread, take_turn};
 use test_support::lockers::{builder_on, ttl_and_wait};
 use test_support::proxy::{Connection, Proxy};
 use tokio::time::timeout;
@@ -131,4 +133,17 @@ async fn call_fails_after_one_attempt_if_the_importing_node_hangs() {
     let result = locker.acquire_unsupervised(&key("k")).await;
     assert!(matches!(&result, Err(AcquireError::Store(error)) if !error.is_outage()), "{result:?}");
     assert_eq!(recorded.sum("tower_lock_store_errors_total", &[("operation", "acquire")]), 1.0);
+}
+
+#[tokio::test]
+async fn tryagain_as_the_first_reply_of_a_connection_is_no_sign_of_a_restart() {
+    let (cluster, logged) = (Cluster::without_replicas().await, Logged::start());
+    // The source has one of the semaphore's two places, so it refuses a script for both.
+    cluster.nodes[SOURCE].rival_takes("p:{b}").await;
+    cluster.start_moving_keys().await;
+    let locker = instance_on_this_thread(&format!("redis-cluster://{}", cluster.nodes[SOURCE].addr()));
+    take_turn(&locker, &key("{b}").at_most(2.try_into().unwrap())).await;
+    let errors: String = cluster.nodes[SOURCE].command(&["INFO", "errorstats"]).await;
+    assert!(errors.contains("TRYAGAIN"), "{errors}");
+    assert_eq!(logged.lines_with("may have been replaced"), [""; 0]);
 }
