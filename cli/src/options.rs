@@ -230,8 +230,9 @@ pub(crate) struct Key {
     /// Copy a key from `locks list`, a log or redis-cli, and put it in single quotes. It may have
     /// the prefix, and ":" instead of "%3A". For a key of over 256 bytes, give its digest.
     ///
-    /// A whole log line, or a row of `locks list` or `locks hot`, works too. Before a text counts
-    /// as free, each word in it that has 16 hexadecimal digits is tried as a digest, which needs
+    /// A whole log line, or a row of `locks list` or `locks hot`, works too. If its field "key"
+    /// has a digest or a key with the prefix, only that counts. Before any other text counts as
+    /// free, each word in it that has 16 hexadecimal digits is tried as a digest, which needs
     /// SCAN. No word ends at : / - _ . % @ or {, so order:4000123412341234 is only a key.
     #[arg(value_name = "KEY", value_parser = OsStringValueParser::new().try_map(lock_key), verbatim_doc_comment)]
     pub(crate) text: LockKey,

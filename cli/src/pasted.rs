@@ -22,7 +22,7 @@ pub(crate) fn words_in(text: &LockKey) -> Vec<String> {
     let without_list = |part| Some(str::rsplit_once(part, '[')?.0).filter(is_holding);
     let text: String = text.split_inclusive(']').map(|part| without_list(part).unwrap_or(part)).collect();
     let words = text.split(|c: char| !c.is_alphanumeric() && !":/-_.%@{".contains(c));
-    words.map(|word| word.trim_matches(['-', '_', '.', '{']).to_owned()).collect()
+    words.map(|word| word.trim_matches(['-', '_', '.']).to_owned()).collect()
 }
 
 /// The different keys in `text`, if it consists of log lines, of rows, of numbered replies of

@@ -6,6 +6,7 @@
 use std::num::NonZeroU8;
 
 use tower_redis_lock::LockKey;
+use tower_redis_lock::store::StoreErrorKind;
 
 use crate::digest::Digest;
 use crate::job_keys::{name_of, record_key};
@@ -26,6 +27,13 @@ impl Found {
         // The key of a job with a name has no limit.
         let last = if name_of(key.as_bytes()).is_some() { NonZeroU8::MIN } else { last };
         let (places, is_job) = tokio::join!(redis.held_places(key, last), has_record(redis, key));
+        let places = match places {
+            // A user may have the permission for a key, and lack that for its other places.
+            Err(error) if error.kind() == StoreErrorKind::NoPermission => {
+                redis.held_places(key, NonZeroU8::MIN).await
+            }
+            places => places,
+        };
         let places = places.unwrap_or_default();
         (is_job || !places.is_empty()).then(|| Self { key: key.clone(), places })
     }

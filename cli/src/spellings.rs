@@ -39,7 +39,10 @@ pub(crate) async fn meant(redis: &Redis, given: &LockKey) -> Result<Meant> {
             several => refuse_several(several),
         }
     }
-    let (plain, digests) = (redis.prefix.removed_from(&text), Digest::all_in(given));
+    let plain = redis.prefix.removed_from(&text);
+    // A key in the form in which the service logs it is the line's subject, whatever else is a digest.
+    let is_logged = plain != text || Digest::parse(&text.to_string()).is_some();
+    let digests = Digest::all_in(if is_logged { &text } else { given });
     if found.is_none() && !digests.is_empty() {
         found = find_digest(redis, &digests).await?;
         if found.is_none() && !Digest::all_in(&text).is_empty() {

@@ -128,9 +128,16 @@ async fn text_with_the_digests_of_two_held_locks_is_refused() {
 async fn key_with_an_id_of_16_digits_needs_no_scan() {
     let redis = RedisServer::start().await;
     let () = redis.command(&["ACL", "SETUSER", "default", "-scan"]).await;
-    for text in
-        ["order:ID", "ID:items", "order:{ID}", "/orders/ID", "order-ID", "order_ID", "ID@shop.example"]
-    {
+    for text in [
+        "order:ID",
+        "ID:items",
+        "order:{ID}",
+        "/orders/ID",
+        "order-ID",
+        "order_ID",
+        "ID@shop.example",
+        "{ID}:cart",
+    ] {
         let text = text.replace("ID", "4000123412341234");
         assert_eq!(output(&mut locks(&redis, &["show", &text])).await, [format!("{text} is free")]);
     }
@@ -153,5 +160,28 @@ async fn line_of_a_refused_nested_wait_means_its_key_and_never_a_lock_that_it_wa
     let _bidder = locker.acquire_unsupervised(&bidder).await.unwrap();
     for line in &lines {
         assert_eq!(field(&streams(&mut locks(&redis, &["show", line])).0, "key"), "bidder:3");
+    }
+}
+
+#[tokio::test]
+async fn free_key_in_the_field_key_wins_over_other_words_and_needs_no_scan_if_it_is_plain() {
+    let redis = RedisServer::start().await;
+    let locker = tolerant_locker(&redis.url(), "shop");
+    let _held = locker.acquire_unsupervised(&key(b"lot:7")).await.unwrap();
+    let (held, free) = (locker.shown_key(&key(b"lot:7")), locker.shown_key(&key(b"order:42")));
+    let (shown, _) = streams(&mut locks(&redis, &["show", &format!("request{{parent={held}}}: key={free}")]));
+    assert!(shown.contains(&free) && !shown.contains("lot:7"), "{shown}");
+    let () = redis.command(&["ACL", "SETUSER", "default", "-scan"]).await;
+    let line = r#"INFO span_id=00f067aa0ba902b7 lock lost key="shop:order:42""#;
+    assert_eq!(output(&mut locks(&redis, &["show", line])).await, ["order:42 is free"]);
+}
+
+#[tokio::test]
+async fn user_who_may_not_read_the_places_still_finds_a_held_key_by_another_spelling() {
+    let redis = RedisServer::start().await;
+    redis.rival_takes("shop:user:a%3Ab").await;
+    let () = redis.command(&["ACL", "SETUSER", "default", "resetkeys", "~shop:user:*"]).await;
+    for text in ["user:a:b", r#""user:a%3Ab""#] {
+        assert_eq!(field(&streams(&mut locks(&redis, &["show", text])).0, "key"), "user:a%3Ab", "{text}");
     }
 }
