@@ -52,7 +52,8 @@ impl Writes {
     }
 
     /// Whether `result` reports a timeout that may have dropped a write. A rejection by an inner
-    /// lock layer does not count, even with the status 408, because its handler never started.
+    /// lock layer does not count. Its 408 comes before the handler, and after a loss, that layer
+    /// has cut its work itself.
     pub(super) fn are_cut_by<B, E: 'static>(self, result: &Result<Response<B>, E>) -> bool {
         let is_timeout = || match result {
             Ok(response) => {

@@ -38,7 +38,7 @@ pub(crate) fn is_detached() -> bool {
     with_current(|scope| scope.with_callers().any(Scope::is_detached))
 }
 
-/// Leaves the locks of the running work to expire, because its result reports a timeout. The work
+/// Marks the locks of the running work as cut, because its result reports a timeout. The work
 /// itself ends normally, but its timeout has dropped a step whose write may still be in flight.
 #[cold]
 pub(crate) fn timed_out() {

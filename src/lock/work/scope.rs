@@ -171,8 +171,8 @@ impl Scope {
         None
     }
 
-    /// Leaves every lock that the work runs under to expire. Also wakes the detached work inside
-    /// it, which then finds `cut_by` and stops.
+    /// Marks every lock that the work runs under as cut, see [`Hold::mark_cut`]. Also wakes the
+    /// detached work inside it, which then finds `cut_by` and stops.
     pub(super) fn cut(&self, cause: Cause) {
         self.cut_by.get_or_init(|| cause);
         self.all_holds().for_each(|hold| hold.mark_cut(cause));

@@ -32,7 +32,7 @@ impl Reference {
 
 impl Hold {
     /// Notes that work under this lock was cut, so that the lock is left to expire instead of
-    /// released.
+    /// released. A place that is only a limit ignores the [routine causes](Cause::spares_limits).
     pub(crate) fn mark_cut(&self, cause: Cause) {
         let now = self.now();
         let uses = &mut self.lock().usage;
