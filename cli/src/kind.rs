@@ -29,8 +29,9 @@ impl Kind {
             return Self::JobRecord;
         }
         let digits = token.as_str().as_bytes();
-        // The library finds a label only in a token of its own form.
-        let has_form = digits.len() == DIGITS || token.label().is_some();
+        // The library finds a label only in a token of its own form. Applications store bare UUIDs too, as
+        // ids, so such a value must at least expire as each lock does.
+        let has_form = token.label().is_some() || (digits.len() == DIGITS && holder.remaining().is_some());
         match (digits[VERSION], digits[VARIANT]) {
             _ if holder.is_finished() => Self::Finished,
             (b'4', b'8' | b'9' | b'a' | b'b') if has_form => Self::Lock,

@@ -44,7 +44,7 @@ Output:
 
 Kinds of value:
   lock        an unfinished token of this library: a UUID of version 4 in 32 lowercase digits,
-              and perhaps a label. Another program's value of that form counts too
+              with a label or an expiry. Another program's value of that form counts too
   finished    a token that is kept after its work, as by run_once or hold_at_least
   job_record  the state of a scheduled job
   foreign     anything else, such as another program's data or lock

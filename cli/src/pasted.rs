@@ -17,8 +17,10 @@ const FIELDS: [&str; 3] = ["key=", "\"key\":", "key: "];
 pub(crate) fn words_in(text: &LockKey) -> Vec<String> {
     let text = readings(text).iter().map(LockKey::as_bytes).collect::<Vec<_>>().join(&b' ');
     let text = without_colours(&String::from_utf8_lossy_owned(text));
-    // The field `holding` lists the other locks of a refused request, which are not the line's subject.
-    let is_holding = |name: &&str| name.trim_end_matches(['=', '"', ':', ' ', '\\']).ends_with("holding");
+    // Beside a key, the field `holding` lists other locks, which are not the subject of the line.
+    let is_holding = |name: &&str| {
+        name.trim_end_matches(['=', '"', ':', ' ', '\\']).ends_with("holding") && text.contains("key")
+    };
     let without_list = |part| Some(str::rsplit_once(part, '[')?.0).filter(is_holding);
     let text: String = text.split_inclusive(']').map(|part| without_list(part).unwrap_or(part)).collect();
     let words = text.split(|c: char| !c.is_alphanumeric() && !":/-_.%@{".contains(c));
@@ -61,7 +63,7 @@ fn values_of<'a>(line: &'a str, name: &str) -> Vec<&'a str> {
 /// An instance shows a plain key with the prefix, which identifies it in any field or column.
 fn with_prefix<'a>(line: &'a str, prefix: &str) -> Vec<&'a str> {
     let value = |(at, _): (usize, _)| match &line.as_bytes()[..at] {
-        [.., b'=' | b':', b'"'] => first_value(&line[at - 1..]),
+        [.., b'=' | b':' | b'[' | b' ', b'"'] => first_value(&line[at - 1..]),
         [.., b'='] => first_value(&line[at..]),
         [] | [.., b' ', b' '] => line[at..].split_once("  ").map(|(cell, _)| cell),
         _ => None,

@@ -72,7 +72,7 @@ pub(crate) async fn release(redis: &Redis, given: LockKey, token: &str, consent:
         if *held == token { redis.locker.force_release(key, held).await } else { Ok(Release::NotOwned) };
     match released {
         Ok(Release::Released) => {
-            outln!("{name} is released. Its handler may still be running");
+            outln!("{name} is released{}", if is_lock { ". Its handler may still be running" } else { "" });
             let status = mark.release(redis).await;
             if is_lock {
                 outln!(

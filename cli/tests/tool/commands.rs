@@ -88,7 +88,7 @@ async fn release_command_without_yes_keeps_the_key_even_with_force() {
 #[tokio::test]
 async fn release_command_fails_with_the_wrong_token() {
     let redis = RedisServer::start().await;
-    let () = redis.command(&["SET", "shop:order:42", HELD]).await;
+    let () = redis.command(&["SET", "shop:order:42", HELD, "EX", "600"]).await;
     let mut release = locks(&redis, &["release", "order:42", "other", "--yes"]);
     let mut release = start(&mut release);
     assert!(!release.wait_exit(secs(60)).await.success());

@@ -150,6 +150,7 @@ async fn line_of_a_refused_nested_wait_means_its_key_and_never_a_lock_that_it_wa
     let (wanted, held) = (locker.shown_key(&bidder), locker.shown_key(&lot));
     let lines = [
         format!(r#"lock not acquired lock="holdings" key={wanted} holding=[{held}] attempts=9"#),
+        format!(r#"fields_key="{wanted}" fields_holding="[{held}]""#),
         format!(r#"{{"fields":{{"key":"{wanted}","holding":"[{held}, and 2 more]"}}}}"#),
     ];
     let _lot = locker.acquire_unsupervised(&lot).await.unwrap();
@@ -183,5 +184,16 @@ async fn user_who_may_not_read_the_places_still_finds_a_held_key_by_another_spel
     let () = redis.command(&["ACL", "SETUSER", "default", "resetkeys", "~shop:user:*"]).await;
     for text in ["user:a:b", r#""user:a%3Ab""#] {
         assert_eq!(field(&streams(&mut locks(&redis, &["show", text])).0, "key"), "user:a%3Ab", "{text}");
+    }
+}
+
+#[tokio::test]
+async fn field_holding_that_is_pasted_alone_shows_its_lock() {
+    let redis = RedisServer::start().await;
+    let locker = tolerant_locker(&redis.url(), "shop");
+    let _held = locker.acquire_unsupervised(&key(b"lot:7")).await.unwrap();
+    let hashed = format!("holding=[{}]", locker.shown_key(&key(b"lot:7")));
+    for text in [&hashed, r#"holding=["shop:lot:7"]"#] {
+        assert_eq!(field(&streams(&mut locks(&redis, &["show", text])).0, "key"), "lot:7", "{text}");
     }
 }

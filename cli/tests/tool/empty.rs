@@ -72,7 +72,7 @@ async fn replica_without_a_link_gives_a_warning_and_status_3_and_one_with_a_link
     // A wrong password keeps the replica from reaching its master.
     replica.config_set("masterauth", "wrong").await;
     replica.config_set("masteruser", "nobody").await;
-    let () = replica.command(&["SET", "shop:old", HELD]).await;
+    let () = replica.command(&["SET", "shop:old", HELD, "EX", "600"]).await;
     let () = replica.command(&["REPLICAOF", "127.0.0.1", &master.addr().port().to_string()]).await;
     assert_stale(&replica.url(), &COMMANDS).await;
     assert_stale(&replica.url(), &[&["show", "old"], &["release", "old", HELD, "--yes"]]).await;

@@ -29,8 +29,10 @@ async fn script_that_releases_each_listed_key_deletes_only_the_locks() {
         &format!("{HELD}: two words"),
     ];
     for (number, value) in foreign.iter().enumerate() {
-        let () = redis.command(&["SET", &format!("shop:cache:{number}"), value]).await;
+        let () = redis.command(&["SET", &format!("shop:cache:{number}"), value, "EX", "600"]).await;
     }
+    // The id of a session has the digits of a token, but each lock expires.
+    let () = redis.command(&["SET", "shop:session", HELD]).await;
     let table = output(&mut locks(&redis, &["list"])).await;
     let list = run(&mut locks(&redis, &["list", "--json"])).await.json();
     for (lock, row) in list["locks"].as_array().unwrap().iter().zip(&table[1..]) {
@@ -86,14 +88,16 @@ async fn record_of_a_job_is_not_deleted_with_any_prefix_even_with_force() {
             assert_eq!(redis.get(stored).await, Some(record));
         }
     }
-    let () = redis.command(&["SET", "shop:album:record", HELD]).await;
+    let () = redis.command(&["SET", "shop:album:record", HELD, "EX", "600"]).await;
     output(&mut locks(&redis, &["release", "album:record", HELD, "--yes"])).await;
 }
 
 #[tokio::test]
 async fn release_says_that_the_other_locks_of_the_work_stay_and_how_to_list_them() {
     let redis = RedisServer::start().await;
-    let () = redis.command(&["MSET", "shop:lot:7", HELD, "shop:bidder:1", HELD]).await;
+    for key in ["shop:lot:7", "shop:bidder:1"] {
+        let () = redis.command(&["SET", key, HELD, "EX", "600"]).await;
+    }
     let answer =
         output(&mut locks(&redis, &["--prefix=shop:", "release", "lot:7", HELD, "--yes"])).await.concat();
     assert!(answer.contains("other locks") && answer.contains("one TTL"), "{answer}");

@@ -33,7 +33,7 @@ async fn run(command: &mut Command) -> (Option<i32>, String) {
 /// A Redis in which `order:42` is held, and the address of a debug page.
 async fn service() -> (RedisServer, String, impl Sized) {
     let redis = RedisServer::start().await;
-    let () = redis.command(&["SET", "shop:order:42", HELD]).await;
+    let () = redis.command(&["SET", "shop:order:42", HELD, "EX", "600"]).await;
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let page = InspectService::new(tolerant_locker(&redis.url(), "shop"));

@@ -113,7 +113,9 @@ async fn key_that_contains_a_backslash_wins_over_its_unescaped_form() {
     let texts = [(r"a\x41", r"a\x41", "aA"), (r"b\x41%", r"b\x41%25", "bA%"), (&long, &long, &short)];
     for (text, stored, unescaped) in texts {
         let (stored_key, other_key) = (format!("shop:{stored}"), format!("shop:{unescaped}"));
-        let () = redis.command(&["MSET", &stored_key, HELD, &other_key, HELD]).await;
+        for key in [&stored_key, &other_key] {
+            let () = redis.command(&["SET", key, HELD, "EX", "600"]).await;
+        }
         let answer = output(&mut locks(&redis, &["release", text, HELD, "--yes"])).await;
         assert!(answer[0].starts_with(&format!("{stored} is released")), "{answer:?}");
         assert_eq!((redis.get(&stored_key).await, redis.get(&other_key).await), (None, Some(HELD.into())));
@@ -181,7 +183,7 @@ async fn answer_for_another_spelling_is_pointed_out_but_a_removed_prefix_is_not(
         ("/a%20b", "/a%20b", false),
         ("shop:/a b", "/a b", false),
     ] {
-        let () = redis.command(&["SET", &format!("shop:{held}"), HELD]).await;
+        let () = redis.command(&["SET", &format!("shop:{held}"), HELD, "EX", "600"]).await;
         let commands = [&["show", given][..], &["release", given, HELD], &["release", given, HELD, "--yes"]];
         for arguments in commands {
             let (_, notes) = streams(&mut locks(&redis, arguments));
@@ -267,7 +269,9 @@ async fn hint_of_release_shows_the_lock_if_it_is_pasted_into_a_shell() {
 #[tokio::test]
 async fn hint_repeats_the_options_of_the_command_but_no_password() {
     let redis = RedisServer::start().await;
-    let () = redis.command(&["MSET", "my shop:1", HELD, "my shop:-1", HELD]).await;
+    for key in ["my shop:1", "my shop:-1"] {
+        let () = redis.command(&["SET", key, HELD, "EX", "600"]).await;
+    }
     let () = redis.command(&["ACL", "SETUSER", "ops", "on", ">hunter2", "~*", "+@all"]).await;
     let release = async |url: &str, key: &str| {
         let options = ["--redis-url", url, "release", "--prefix", "my shop", "--yes", "--", key, "other"];

@@ -54,7 +54,7 @@ async fn free_key_costs_at_most_15_commands() {
 #[tokio::test]
 async fn last_place_is_found_through_a_proxy_that_refuses_several_keys() {
     let redis = RedisServer::start().await;
-    let () = redis.command(&["SET", "shop:place:255:{shop:exports}", HELD]).await;
+    let () = redis.command(&["SET", "shop:place:255:{shop:exports}", HELD, "EX", "600"]).await;
     let url = front(&redis, |words, _| match words {
         ["EVAL" | "EVALSHA", _, keys, ..] if *keys != "1" => Verdict::Refuse("ERR one key only".to_owned()),
         _ => Verdict::Pass,
@@ -68,7 +68,8 @@ async fn place_is_found_while_its_slot_is_being_migrated() {
     let slot: u16 = cluster.nodes[0].command(&["CLUSTER", "KEYSLOT", "shop:exports"]).await;
     let (mut nodes, slot) = (Vec::new(), slot.to_string());
     for node in &cluster.nodes {
-        let is_owner = node.try_command::<()>(&["SET", "shop:place:9:{shop:exports}", HELD]).await.is_ok();
+        let is_owner =
+            node.try_command::<()>(&["SET", "shop:place:9:{shop:exports}", HELD, "EX", "600"]).await.is_ok();
         nodes.push((is_owner, node.command::<String>(&["CLUSTER", "MYID"]).await, node));
     }
     nodes.sort_by_key(|(is_owner, ..)| *is_owner);
