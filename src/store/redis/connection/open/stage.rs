@@ -23,7 +23,7 @@ pub(crate) enum Stage {
     Credentials,
     Dns,
     Socket,
-    #[cfg_attr(not(any(feature = "tls-rustls-ring", feature = "tls-rustls-aws-lc")), expect(dead_code))]
+    #[cfg_attr(not(any(test, feature = "tls-rustls-ring", feature = "tls-rustls-aws-lc")), expect(dead_code))]
     Tls,
     /// The first commands are being sent over TCP without TLS. A failure here may mean that the
     /// port requires TLS.
