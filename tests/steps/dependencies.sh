@@ -95,8 +95,7 @@ check_features() { # lowest | newest
 # src/telemetry/recorder/versions.rs relies on the memory layout of `metrics`, which a type check
 # does not cover. Unit tests need the development dependencies, so this uses the whole manifest.
 test_recorder_detection() {
-  copy_checkout_outside
-  sed -i 's/^version = .*/version = "0.0.0-newest-metrics"/' Cargo.toml # keeps the builds apart
+  copy_checkout_outside newest-metrics
   CARGO_RESOLVER_INCOMPATIBLE_RUST_VERSIONS=allow cargo update --quiet metrics@0.24 metrics@0.25
   grep -A1 '^name = "metrics"$' Cargo.lock
   run_tests "$(test_program --lib)" telemetry::recorder::versions::

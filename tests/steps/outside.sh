@@ -9,17 +9,20 @@ build_outside() {
   export CARGO_INCREMENTAL=0 # they are compiled only once
 }
 
-# The tool requires a certain version of the library, so a copy with another version cannot contain it.
-drop_tool() { # MANIFEST
-  sed -i '/^    "cli",$/d' "$1"
+# Gives each package of a copy of the workspace its own version. Cargo identifies a build by the version
+# and the path within the workspace, so the copy's builds would otherwise replace those of the checkout.
+set_apart() { # FOLDER LABEL
+  find "$1" -name Cargo.toml -exec sed -i "s/^version = .*/version = \"0.0.0-$2\"/" {} +
+  # The tool requires a certain version of the library, so the copy cannot contain it.
+  sed -i '/^    "cli",$/d' "$1/Cargo.toml"
 }
 
 # Continues in a copy of the checkout, whose manifest and lock file a step may change.
-copy_checkout_outside() {
+copy_checkout_outside() { # LABEL
   build_outside
   tar -c --exclude=node_modules Cargo.* README.md benches examples guide reference src tests dashboards | tar -x -C "$outside"
   cd "$outside" || exit
-  drop_tool Cargo.toml
+  set_apart . "$1"
 }
 
 first_block() { # PAGE LANGUAGE: prints the page's first block of code in that language
@@ -112,9 +115,7 @@ step_tool() {
 unpack_release() { # COMMIT: into $outside/COMMIT
   [ ! -d "$outside/$1" ] || return 0
   git archive --prefix "$1/" "$1" | tar -xm -C "$outside"
-  # With a version that tells the builds apart.
-  sed -i -E "s/^version = .*/version = \"0.0.0-commit-$1\"/" "$outside/$1/Cargo.toml"
-  drop_tool "$outside/$1/Cargo.toml"
+  set_apart "$outside/$1" "commit-$1"
 }
 
 # Shows that the release locks the keys that tests/memory/upgrade expects of the upgraded programs.
