@@ -48,9 +48,9 @@ impl Machine {
         if self == Self::SlowRedis { 199 } else { rate / 30 }
     }
 
-    /// The rates of the ladder, from step 0.
+    /// The rates of the ladder, from step 0. The last one must be too high for each lock, or it caps the ratios.
     fn rate(self, step: i32) -> u32 {
-        let (lowest, factor) = if self == Self::Busy { (90.0, 1.22_f64) } else { (1500.0, 1.16) };
+        let (lowest, factor) = if self == Self::Busy { (90.0, 1.22_f64) } else { (2700.0, 1.16) };
         (lowest * factor.powi(step) / 10.0).round() as u32 * 10
     }
 
