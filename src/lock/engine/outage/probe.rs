@@ -124,7 +124,9 @@ async fn probe(this: &Probe, store: &dyn MeteredStore, timeout: Duration) {
     let token = OwnerToken::random();
     let Ok(key) = LockKey::from_parts(["probe", token.as_str()]) else { return };
     let key = key.prefixed(&this.prefix);
-    let result = store.acquire(Attempt::new(&key, &token, PROBE_TTL, timeout, &Unanswered::new())).await;
+    let unanswered = Unanswered::new();
+    let attempt = Attempt { is_probe: true, ..Attempt::new(&key, &token, PROBE_TTL, timeout, &unanswered) };
+    let result = store.acquire(attempt).await;
     let now = this.meter.clock.now();
     let forbidden = match result {
         Err(error) if error.is_forbidden() => {

@@ -2,9 +2,11 @@
 
 use std::pin::pin;
 
+use test_support::cluster::Cluster;
 use test_support::doubles::key;
 use test_support::doubles::logged::Logged;
-use test_support::eventually::{ms, secs};
+use test_support::eventually::{eventually, ms, secs};
+use test_support::guards::Guards;
 use test_support::instances::{acquire_when_available, instance_on_this_thread, take_turn};
 use test_support::lockers::{builder_on, tolerant};
 use test_support::proxy::Proxy;
@@ -152,4 +154,50 @@ async fn idle_timeout_on_a_blocked_runtime_is_not_treated_as_a_failover() {
     std::thread::sleep(secs(3));
     take_turn(&locker, &key("k")).await;
     assert_eq!(logged.lines_with(WARNING), [""; 0]);
+}
+
+/// `servers` refuse locks with `error` while `set_down(true)` is in effect. The first one has the prefix `{b}`.
+async fn check_outage_logs_no_failover(servers: &[RedisServer], error: &str, set_down: impl AsyncFn(bool)) {
+    let (server, logged) = (&servers[0], Logged::start());
+    // On a younger server, the first lock is held long enough to open the connection for renewals.
+    server.until_aged().await;
+    let store = RedisStore::new(&server.url()).unwrap();
+    let locker = builder_on(store, "{b}", tolerant()).keeper(KeeperMode::Task).build().unwrap();
+    take_turn(&locker, &key("k")).await;
+    set_down(true).await;
+    locker.try_guard(&key("k")).await.unwrap_err();
+    // From here on, only the probe sends lock commands. It has a new connection, and renews the lock that it gets.
+    let refusals = async || {
+        let stats: String = server.command(&["INFO", "errorstats"]).await;
+        let count = stats.lines().find_map(|line| line.strip_prefix(&format!("errorstat_{error}:count=")));
+        count.unwrap().parse::<u32>().unwrap()
+    };
+    let renewals = async || server.calls().await.get("pexpire").copied();
+    let (refused, renewed) = (refusals().await, renewals().await);
+    eventually("a probe to be refused", secs(20), async || refusals().await > refused).await;
+    set_down(false).await;
+    eventually("a probe to succeed", secs(20), async || renewals().await > renewed).await;
+    take_turn(&locker, &key("k")).await;
+    assert_eq!(logged.lines_with(WARNING), [""; 0]);
+}
+
+#[tokio::test]
+async fn lack_of_replicas_is_not_treated_as_a_failover() {
+    let redis = [RedisServer::start().await];
+    let set_down =
+        async |is_down| redis[0].config_set("min-replicas-to-write", if is_down { "1" } else { "0" }).await;
+    check_outage_logs_no_failover(&redis, "NOREPLICAS", set_down).await;
+}
+
+#[tokio::test]
+async fn slot_without_a_master_is_not_treated_as_a_failover() {
+    let cluster = Cluster::without_replicas().await;
+    let set_down = async |is_down| {
+        let (nodes, command) =
+            if is_down { (&cluster.nodes[..], "DELSLOTS") } else { (&cluster.nodes[..1], "ADDSLOTS") };
+        for node in nodes {
+            let () = node.command(&["CLUSTER", command, "0"]).await;
+        }
+    };
+    check_outage_logs_no_failover(&cluster.nodes, "CLUSTERDOWN", set_down).await;
 }

@@ -43,7 +43,7 @@ impl Link {
         } else {
             self.exchange(request, as_source).await
         };
-        if !self.has_had_lock_command.load(Ordering::Relaxed) && !request.is_query() {
+        if !self.has_had_lock_command.load(Ordering::Relaxed) && !request.is_query() && !request.is_probe {
             self.note_first_lock_command(result.as_ref().err());
         }
         let result = result.map_err(|error| self.request_failed(error, sent));
@@ -82,6 +82,9 @@ impl Link {
     /// A process that was not scheduled during a restart can miss every other sign. Without a suspicion, each
     /// of its renewals would fail and back off by itself, and find its lock gone up to a `command_timeout` after
     /// the first one. Later refusals are no sign, or one slot that is not served would keep delaying all new work.
+    ///
+    /// A probe does not count as the first command. It often opens its connection only because the server refuses
+    /// locks, so each such outage would look like a restart.
     #[cold]
     fn note_first_lock_command(&self, error: Option<&StoreError>) {
         self.has_had_lock_command.store(true, Ordering::Relaxed);
