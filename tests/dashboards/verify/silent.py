@@ -73,8 +73,8 @@ def problems(prometheus: Prometheus, panel: dict, step: int, selection: str) -> 
              for at, value in series["values"]}
     expected = {}
     for at in range(0, END, step):
-        down = {(target.instance, at): 1 for target in targets if at in target.down}
-        expected |= down | {("all", at): len(down)}
+        down = [{target.instance for target in targets if time in target.down} for time in range(at, at - step, -MINUTE)]
+        expected |= {(instance, at): 1 for instance in set().union(*down)} | {("all", at): max(map(len, down))}
     for name in sorted({name for (name, _), _ in shown.items() ^ expected.items()}):
         yield f"step {step} s, instance {selection}: the series '{name}' is wrong"
 
