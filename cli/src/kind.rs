@@ -1,5 +1,7 @@
 //! Tells a lock from the other values that can be stored below the prefix.
 
+use std::time::Duration;
+
 use tower_redis_lock::{Holder, LockKey};
 
 use crate::job_keys::job_key_in;
@@ -10,6 +12,8 @@ const DIGITS: usize = 32;
 /// The positions of the digits that show the version and the variant of a UUID.
 const VERSION: usize = 12;
 const VARIANT: usize = 16;
+/// The library accepts no longer TTL. `--help` states it.
+const LONGEST_TTL: Duration = Duration::from_hours(1);
 
 /// `locks --help` describes the kinds, and scripts rely on their names.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -29,12 +33,13 @@ impl Kind {
             return Self::JobRecord;
         }
         let digits = token.as_str().as_bytes();
-        // The library finds a label only in a token of its own form. Applications store bare UUIDs too, as
-        // ids, so such a value must at least expire as each lock does.
-        let has_form = token.label().is_some() || (digits.len() == DIGITS && holder.remaining().is_some());
+        // The library finds a label only in a token of its own form.
+        let has_form = token.label().is_some() || digits.len() == DIGITS;
+        // An application's ids can have that form too, but they usually live longer than a lock can.
+        let expires_as_a_lock = holder.remaining().is_some_and(|left| left <= LONGEST_TTL);
         match (digits[VERSION], digits[VARIANT]) {
             _ if holder.is_finished() => Self::Finished,
-            (b'4', b'8' | b'9' | b'a' | b'b') if has_form => Self::Lock,
+            (b'4', b'8' | b'9' | b'a' | b'b') if has_form && expires_as_a_lock => Self::Lock,
             _ => Self::Foreign,
         }
     }

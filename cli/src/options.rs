@@ -43,8 +43,10 @@ Output:
     ttl_ms          the time until the lock expires, or -1 if it has no expiry
 
 Kinds of value:
-  lock        an unfinished token of this library: a UUID of version 4 in 32 lowercase digits,
-              with a label or an expiry. Another program's value of that form counts too
+  lock        an unfinished token of this library that expires within an hour, the longest TTL.
+              A token is a UUID of version 4 in 32 lowercase digits, and may end in :LABEL.
+              Any value that resembles a token and expires within the hour counts too, even an
+              MD5 sum, so release can delete another program's data without --force
   finished    a token that is kept after its work, as by run_once or hold_at_least
   job_record  the state of a scheduled job
   foreign     anything else, such as another program's data or lock

@@ -136,8 +136,8 @@ fn deletable<'a>(
                 .to_owned())
         }
         Kind::Foreign if !consent.force => Err(format!(
-            "its value, {holder}, is foreign: another program's data or lock, and no token of this library. \
-             If no program needs that value, add --force"
+            "its value, {holder}, is foreign: another program's data or lock. A lock of this library is a \
+             token that expires within an hour. If no program needs that value, add --force"
         )),
         Kind::Lock | Kind::Finished | Kind::Foreign => Ok(token),
     }

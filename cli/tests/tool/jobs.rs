@@ -336,8 +336,8 @@ async fn release_of_a_job_keeps_a_finished_mark_and_the_mark_of_a_retry_and_repo
     let (mark, token) = (format!("shop:job::bills:{NEW}"), format!("{HELD}:old-1"));
     store_record(&redis, "bills", &format!("3,running,{NEW},1,0,-,{NEW},8")).await;
     let release = async |url: &str, value: &str| {
-        let () = redis.command(&["MSET", "shop:job::bills", &token, &mark, value]).await;
-        let () = redis.command(&["EXPIRE", &mark, "600"]).await;
+        store(&redis, "job::bills", HELD).await;
+        let () = redis.command(&["SET", &mark, value, "EX", "600"]).await;
         let ended = run(&mut locks(&redis, &["release", "bills", &token, "--yes", "--redis-url", url])).await;
         assert_eq!(redis.get("shop:job::bills").await, None, "{ended:?}");
         (ended.code, redis.get(&mark).await.unwrap_or_default())

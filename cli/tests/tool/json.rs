@@ -32,7 +32,7 @@ async fn key_and_label_with_any_bytes_are_strings_that_lead_back_to_their_lock()
         let digest = list["locks"][0]["digest"].as_str().unwrap();
         let mut lock = json!({
             "key": text, "key_hex": hex, "digest": digest, "holder": format!("01234567… {label}"),
-            "label": label, "kind": "lock", "ttl_ms": -1, "held_ms": null,
+            "label": label, "kind": "foreign", "ttl_ms": -1, "held_ms": null,
         });
         assert_eq!(
             list,
@@ -45,7 +45,7 @@ async fn key_and_label_with_any_bytes_are_strings_that_lead_back_to_their_lock()
         }
         (lock["complete"], lock["failed_masters"]) = (json!(true), json!([]));
         assert_eq!(parsed(&redis, &["show", digest]).await, lock);
-        output(&mut locks(&redis, &["release", digest, &token, "--yes"])).await;
+        output(&mut locks(&redis, &["release", digest, &token, "--yes", "--force"])).await;
     }
     assert_eq!(parsed(&redis, &["list"]).await["locks"], json!([]));
     let free = parsed(&redis, &["show", "42"]).await;

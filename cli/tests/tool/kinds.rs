@@ -2,8 +2,8 @@
 
 use serde_json::json;
 use test_support::doubles::key;
-use test_support::eventually::{eventually, secs};
-use test_support::lockers::tolerant_locker;
+use test_support::eventually::{eventually, ms, secs};
+use test_support::lockers::{redis_locker, tolerant, tolerant_locker};
 use test_support::redis_server::RedisServer;
 
 use crate::{FINISHED, HELD, locks, output, run};
@@ -13,7 +13,7 @@ async fn script_that_releases_each_listed_key_deletes_only_the_locks() {
     let redis = RedisServer::start().await;
     let locker = tolerant_locker(&redis.url(), "shop");
     let _held = locker.acquire_unsupervised(&key("order:42")).await.unwrap();
-    locker.run_once(&key("invoices"), secs(600), async |_| Ok::<_, ()>(())).await.unwrap().unwrap();
+    locker.run_once(&key("invoices"), secs(86_400), async |_| Ok::<_, ()>(())).await.unwrap().unwrap();
     eventually("the finished token", secs(60), async || {
         redis.get("shop:invoices").await.is_some_and(|token| &token[12..13] == "8")
     })
@@ -31,8 +31,14 @@ async fn script_that_releases_each_listed_key_deletes_only_the_locks() {
     for (number, value) in foreign.iter().enumerate() {
         let () = redis.command(&["SET", &format!("shop:cache:{number}"), value, "EX", "600"]).await;
     }
-    // The id of a session has the digits of a token, but each lock expires.
-    let () = redis.command(&["SET", "shop:session", HELD]).await;
+    // An application's ids can have the form of a token, but each lock expires within an hour.
+    for (number, value) in [HELD, &format!("{HELD}:1042")].into_iter().enumerate() {
+        let () = redis.command(&["SET", &format!("shop:user:{number}"), value]).await;
+        for seconds in ["4200", "86400"] {
+            let name = format!("shop:session:{number}:{seconds}");
+            let () = redis.command(&["SET", &name, value, "EX", seconds]).await;
+        }
+    }
     let table = output(&mut locks(&redis, &["list"])).await;
     let list = run(&mut locks(&redis, &["list", "--json"])).await.json();
     for (lock, row) in list["locks"].as_array().unwrap().iter().zip(&table[1..]) {
@@ -63,6 +69,17 @@ async fn script_that_releases_each_listed_key_deletes_only_the_locks() {
         }
     }
     assert_eq!(redis.keys("*").await, []);
+}
+
+#[tokio::test]
+async fn lock_with_the_longest_ttl_is_released_without_force() {
+    let (redis, longest) = (RedisServer::start().await, secs(3600));
+    assert!(tolerant().ttl(longest + ms(1)).build().is_err(), "the tool has a copy of this limit");
+    let locker = redis_locker(&redis.url(), "shop", tolerant().ttl(longest));
+    let _held = locker.acquire_unsupervised(&key("order:42")).await.unwrap();
+    let token = redis.get("shop:order:42").await.unwrap();
+    output(&mut locks(&redis, &["release", "order:42", &token, "--yes"])).await;
+    assert_eq!(redis.get("shop:order:42").await, None);
 }
 
 #[tokio::test]
