@@ -166,6 +166,9 @@ pub(crate) enum Command {
     /// semaphore, the token selects its place (permit). For a scheduled job, the command also
     /// releases the unfinished mark of its tick, so that the retry need not wait for that mark.
     ///
+    /// If another token holds the lock, nothing is released, and with --yes the status is 1. After an
+    /// earlier release, that token probably belongs to a healthy holder.
+    ///
     /// Only a value of the kind "lock" is deleted; `locks --help` lists the kinds. A finished token
     /// or a foreign value needs --force, and a job's record is never deleted. Nor is a value that
     /// is empty, has over 128 bytes, is not UTF-8 or is not a string. If no program needs such a

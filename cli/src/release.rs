@@ -40,37 +40,48 @@ pub(crate) async fn release(redis: &Redis, given: LockKey, token: &str, consent:
         redis.warn_of_failures();
         return Ok(redis.status());
     };
-    found.name_other_places(redis, key);
     let (name, show) = (key_text(key), show_command(redis, key));
-    let held = deletable(redis, key, &holder, consent)
-        .map_err(|reason| format!("{name} stays held, because {reason}"))?;
-    let token = if is_copy(token, held) {
-        held.clone()
-    } else if is_beginning(token, held) {
-        return Err(format!("this is only the beginning of the token: `{show}` prints all of it").into());
-    } else {
-        OwnerToken::stored(token).unwrap_or_else(|| {
-            refuse(&format!("{name} is held, and a token has 1 to 128 bytes: `{show}` prints it"))
-        })
+    let Some(held) = holder.token() else {
+        return Err(format!(
+            "{name} stays held, because another program stored a value there that is {NO_TOKEN}. To delete \
+             the key, see \"Release a lock by force\" in the runbook"
+        )
+        .into());
     };
+    // This names no other holder: after a repeated release, that would be a healthy one.
+    let holds_nothing =
+        format!("this token holds no lock or permit of {}, so nothing was released", key_text(&given));
+    if !is_copy(token, held) {
+        if is_beginning(token, held) {
+            return Err(format!("this is only the beginning of the token: `{show}` prints all of it").into());
+        }
+        if OwnerToken::stored(token).is_none() {
+            refuse(&format!("{name} is held, and a token has 1 to 128 bytes: `{show}` prints it"));
+        }
+        redis.warn_of_failures();
+        if consent.yes {
+            return Err(holds_nothing.into());
+        }
+        outln!("{holds_nothing}");
+        return Ok(Status::Complete);
+    }
+    found.name_other_places(redis, key);
+    let kind = Kind::of(redis, key, &holder);
+    check_deletable(kind, &holder, consent)
+        .map_err(|reason| format!("{name} stays held, because {reason}"))?;
     // A retry can take the mark as soon as the job's key is free, so the mark is read before that.
     let mark = Mark::read(redis, key).await;
     redis.warn_of_failures();
-    let is_lock = Kind::of(redis, key, &holder) == Kind::Lock;
+    let is_lock = kind == Kind::Lock;
     if !consent.yes {
         outln!(
-            "{name} is {}held under this token. Nothing was changed: --yes deletes the key if the token \
-             matches{}",
-            if *held == token { "" } else { "not " },
+            "{name} is held under this token. Nothing was changed: --yes deletes the key{}",
             if is_lock { "" } else { ", even if the key holds another program's data or a finished token" }
         );
         mark.announce();
         return Ok(Status::Complete);
     }
-    // Another token could be that of a value whose kind was not checked.
-    let released =
-        if *held == token { redis.locker.force_release(key, held).await } else { Ok(Release::NotOwned) };
-    match released {
+    match redis.locker.force_release(key, held).await {
         Ok(Release::Released) => {
             outln!("{name} is released{}", if is_lock { ". Its handler may still be running" } else { "" });
             let status = mark.release(redis).await;
@@ -88,9 +99,7 @@ pub(crate) async fn release(redis: &Redis, given: LockKey, token: &str, consent:
             mark.report_kept(redis);
             Ok(Status::Complete)
         }
-        Ok(_) => {
-            Err(format!("{name} is held under another token, and stays held: `{show}` prints it").into())
-        }
+        Ok(_) => Err(holds_nothing.into()),
         Err(error) => Err(format!("{name} may still be held, which `{show}` tells: {error}").into()),
     }
 }
@@ -111,20 +120,9 @@ async fn select<'a>(
     }))
 }
 
-/// The token of a value that the command may delete. The error says what the value is instead.
-fn deletable<'a>(
-    redis: &Redis,
-    key: &LockKey,
-    holder: &'a Holder,
-    consent: Consent,
-) -> std::result::Result<&'a OwnerToken, String> {
-    let Some(token) = holder.token() else {
-        return Err(format!(
-            "another program stored a value there that is {NO_TOKEN}. To delete the key, see \"Release a \
-             lock by force\" in the runbook"
-        ));
-    };
-    match Kind::of(redis, key, holder) {
+/// Fails unless the command may delete the value. The error says what the value is.
+fn check_deletable(kind: Kind, holder: &Holder, consent: Consent) -> std::result::Result<(), String> {
+    match kind {
         Kind::JobRecord => {
             Err("it is the record of a scheduled job, which is never deleted: without it, the \
             job could repeat a run. To release the job, give its name or its key"
@@ -139,7 +137,7 @@ fn deletable<'a>(
             "its value, {holder}, is foreign: another program's data or lock. A lock of this library is a \
              token that expires within an hour. If no program needs that value, add --force"
         )),
-        Kind::Lock | Kind::Finished | Kind::Foreign => Ok(token),
+        Kind::Lock | Kind::Finished | Kind::Foreign => Ok(()),
     }
 }
 

@@ -77,12 +77,10 @@ async fn release_command_frees_a_lock_with_the_token_printed_by_the_show_command
 async fn release_command_without_yes_keeps_the_key_even_with_force() {
     let redis = RedisServer::start().await;
     let () = redis.command(&["SET", "shop:order:42", "paid"]).await;
-    for (token, state) in [("paid", "order:42 is held"), ("other", "order:42 is not held")] {
-        let answer = output(&mut locks(&redis, &["release", "order:42", token, "--force"])).await.concat();
-        assert!(answer.contains(&format!("{state} under this token. Nothing was changed: ")), "{answer}");
-        assert!(answer.contains("--yes deletes the key") && answer.contains("program's data"), "{answer}");
-        assert_eq!(redis.get("shop:order:42").await.as_deref(), Some("paid"));
-    }
+    let answer = output(&mut locks(&redis, &["release", "order:42", "paid", "--force"])).await.concat();
+    assert!(answer.contains("order:42 is held under this token. Nothing was changed: "), "{answer}");
+    assert!(answer.contains("--yes deletes the key") && answer.contains("program's data"), "{answer}");
+    assert_eq!(redis.get("shop:order:42").await.as_deref(), Some("paid"));
 }
 
 #[tokio::test]
@@ -92,7 +90,7 @@ async fn release_command_fails_with_the_wrong_token() {
     let mut release = locks(&redis, &["release", "order:42", "other", "--yes"]);
     let mut release = start(&mut release);
     assert!(!release.wait_exit(secs(60)).await.success());
-    release.stderr.until("order:42 is held under another token").await;
+    release.stderr.until("this token holds no lock or permit of order:42").await;
 }
 
 #[tokio::test]

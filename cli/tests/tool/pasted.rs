@@ -257,7 +257,7 @@ async fn hint_of_release_shows_the_lock_if_it_is_pasted_into_a_shell() {
     for (bytes, listed) in KEYS {
         let guard = locker.acquire_unsupervised(&key(bytes)).await.unwrap();
         let (shown, _) = streams(&mut locks(&redis, &["show", "--", listed]));
-        for token in ["other", &field(&shown, "token")[..8]] {
+        for token in ["", &field(&shown, "token")[..8]] {
             let error = failure(&mut locks(&redis, &["release", "--yes", "--", listed, token])).await;
             let pasted = paste_hint(&error, &[("REDIS_URL", &url), ("LOCK_PREFIX", "shop")]);
             assert_eq!(field(&pasted, "key"), listed, "{error}");
@@ -274,7 +274,7 @@ async fn hint_repeats_the_options_of_the_command_but_no_password() {
     }
     let () = redis.command(&["ACL", "SETUSER", "ops", "on", ">hunter2", "~*", "+@all"]).await;
     let release = async |url: &str, key: &str| {
-        let options = ["--redis-url", url, "release", "--prefix", "my shop", "--yes", "--", key, "other"];
+        let options = ["--redis-url", url, "release", "--prefix", "my shop", "--yes", "--", key, &HELD[..8]];
         failure(command().args(options)).await
     };
     for key in ["1", "-1"] {

@@ -8,7 +8,7 @@ use test_support::front::{Verdict, front};
 use test_support::lockers::tolerant_locker;
 use test_support::redis_server::RedisServer;
 
-use crate::{HELD, locks, locks_at, output, run};
+use crate::{FINISHED, HELD, locks, locks_at, output, run};
 
 #[tokio::test]
 async fn token_selects_its_permit_of_a_semaphore() {
@@ -31,6 +31,31 @@ async fn token_selects_its_permit_of_a_semaphore() {
         let ended = release(text, &redis.get(&place(number)).await.unwrap()).await;
         assert!(ended.code == 0 && redis.get(&place(number)).await.is_none(), "{ended:?}");
         assert_eq!(redis.keys("shop:*").await.len(), left);
+    }
+}
+
+#[tokio::test]
+async fn second_release_of_a_token_says_that_it_holds_no_permit_and_names_no_other() {
+    let redis = RedisServer::start().await;
+    let digest = output(&mut locks(&redis, &["digest", "exports"])).await.concat();
+    let released = HELD.replace("0123", "ffff");
+    // With only its first permit held, a semaphore looks like an ordinary lock.
+    for (others, value) in [(&[3, 4][..], HELD), (&[1], HELD), (&[1, 3], FINISHED)] {
+        let () = redis.command(&["FLUSHALL"]).await;
+        for (number, value) in others.iter().map(|number| (*number, value)).chain([(2, &*released)]) {
+            let place = format!("shop:place:{number}:{{shop:exports}}");
+            let place = if number == 1 { "shop:exports" } else { &place };
+            let () = redis.command(&["SET", place, value, "EX", "600"]).await;
+        }
+        output(&mut locks(&redis, &["release", "exports", &released, "--yes"])).await;
+        for text in ["exports", &digest] {
+            let answer = format!("this token holds no lock or permit of {text}, so nothing was released");
+            let again = run(&mut locks(&redis, &["release", text, &released, "--yes"])).await;
+            assert_eq!((again.code, again.stdout.len(), again.stderr), (1, 0, format!("error: {answer}")));
+            let dry = run(&mut locks(&redis, &["release", text, &released])).await;
+            assert_eq!((dry.code, dry.stdout, &*dry.stderr), (0, vec![answer], ""));
+        }
+        assert_eq!(redis.keys("shop:*").await.len(), others.len());
     }
 }
 
