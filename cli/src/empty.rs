@@ -2,7 +2,7 @@
 
 use tower_redis_lock::LockKey;
 
-use crate::output::errln;
+use crate::output::{errln, outln};
 use crate::redis::Redis;
 use crate::spellings::find;
 use crate::text::{key_text, name_invisible};
@@ -22,14 +22,15 @@ pub(crate) fn name_source(redis: &Redis) {
     }
 }
 
-/// Ends the statement that a key is free. It is a part of the result, because the operator may mean
-/// a key that was not read, and a script may not show stderr.
-pub(crate) fn caveat(redis: &Redis) -> &'static str {
-    if redis.is_complete() {
+/// Says only what was looked up, because the operator may have meant another key, as with `order:*`.
+/// A failed read is a part of the result, because a script may not show stderr.
+pub(crate) fn print_no_lock(redis: &Redis, key: &LockKey) {
+    let caveat = if redis.is_complete() {
         ""
     } else {
         ", but another spelling of it, its semaphore or its job could not be read"
-    }
+    };
+    outln!("no lock has the exact key {}{caveat}", key_text(key));
 }
 
 pub(crate) async fn explain_free(redis: &Redis, key: &LockKey) {

@@ -52,18 +52,16 @@ Kinds of value:
   foreign     anything else, such as another program's data or lock
 
 Limits of a complete result:
-  A search of a cluster can miss the locks of a slot that is being migrated. It does not see a
-  new master until that master owns a slot. Repeat the command after the migration.
-  After a failover, a search starts again. It cannot notice one behind a proxy that keeps its
-  connections open. A replica can lag behind its master, so give the master's address.
+  A search of a cluster can miss the locks of a slot whose key-by-key migration has not ended
+  yet. A search cannot notice a failover behind a proxy that keeps its connections open.
 
 Exit status:
   0  the result is complete, even if no lock is held or an --inspect instance has failed
   1  the command failed, for example because the given key could not be read, or doctor
      found that locks cannot work
   2  an argument is invalid or missing
-  3  the result is incomplete, because a part of Redis could not be read, its
-     connection kept changing, or the server is a replica without a confirmed link to its master
+  3  the result is incomplete: a part of Redis could not be read, the server is a replica, or
+     during a search, the connection kept changing or a cluster's slot got another master
   For show and release, a held lock is a complete result, even if another master has failed.
   The exception is a job whose mark may still be held after its release.
   A reader that leaves early, as in `locks list | head`, does not change the status.";
@@ -145,7 +143,8 @@ pub(crate) enum Command {
     },
     /// Show one lock and its token, or one scheduled job
     ///
-    /// If the key is free, the command tries its other spellings, and names the one that it found.
+    /// The key is never a pattern: for order:*, use `locks list`. If no lock has the exact key, the
+    /// command tries its other spellings, and names the one that it found.
     /// For a semaphore, it shows the first held place (permit), and names the others on stderr.
     ///
     /// With --json, the object has the fields of a lock, and these: held (true, false, or null if

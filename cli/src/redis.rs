@@ -40,7 +40,7 @@ pub(crate) struct Redis {
     pub(crate) location: Location,
     /// The failure of each master. Only the masters of a cluster have an address.
     failures: RefCell<BTreeMap<Option<String>, Failure>>,
-    /// Set if the server is a replica that may lack the current locks.
+    /// Set if the server is a replica, which may lack the current locks.
     stale: OnceCell<StoreError>,
 }
 
@@ -99,11 +99,9 @@ impl Redis {
         result
     }
 
-    /// Finds out whether the reads so far have come from a replica without a link to its master.
+    /// Finds out whether the reads so far have come from a replica.
     pub(crate) async fn check_replica(&self) {
-        if self.check_master(&None).is_ok()
-            && let Err(error) = self.store.check_replica_link().await
-        {
+        if let Err(error) = self.store.check_replica_link().await {
             self.stale.get_or_init(|| error);
         }
     }
@@ -213,10 +211,8 @@ impl Redis {
             errln!("warning: {server} could not be read, so its locks and jobs may be missing: {error}");
         }
         if let Some(error) = self.stale.get() {
-            errln!(
-                "warning: {} may lack the current locks, so give the master's address: {error}",
-                self.location
-            );
+            let server = &self.location;
+            errln!("warning: {server} may lack the current locks, so give the master's URL: {error}");
         }
     }
 }

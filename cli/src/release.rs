@@ -4,7 +4,7 @@ use futures_util::future::try_join_all;
 use tower_redis_lock::store::{OwnerToken, Release, StoreError};
 use tower_redis_lock::{Holder, LockKey};
 
-use crate::empty::{caveat, explain_free};
+use crate::empty::{explain_free, print_no_lock};
 use crate::escapes::unquoted;
 use crate::hint::{list_command, show_command};
 use crate::kind::Kind;
@@ -34,7 +34,7 @@ pub(crate) async fn release(redis: &Redis, given: LockKey, token: &str, consent:
     }
     let selected = select(redis, &found, token).await;
     let Some((key, holder)) = selected.map_err(|error| format!("{first} was not released: {error}"))? else {
-        outln!("{first} was free already{}", caveat(redis));
+        print_no_lock(redis, found.first());
         Mark::read(redis, found.first()).await.report_kept(redis);
         explain_free(redis, found.first()).await;
         redis.warn_of_failures();
@@ -95,7 +95,7 @@ pub(crate) async fn release(redis: &Redis, given: LockKey, token: &str, consent:
             Ok(status)
         }
         Ok(Release::Missing) => {
-            outln!("{name} was free already");
+            print_no_lock(redis, key);
             mark.report_kept(redis);
             Ok(Status::Complete)
         }

@@ -5,7 +5,7 @@ use tower_redis_lock::store::OwnerToken;
 use tower_redis_lock::{Holder, LockKey};
 
 use crate::digest::Digest;
-use crate::empty::{caveat, explain_free, name_source};
+use crate::empty::{explain_free, name_source, print_no_lock};
 use crate::escapes::readings;
 use crate::job_keys::{keys_of_name, name_of};
 use crate::job_state::Job;
@@ -71,7 +71,7 @@ pub(crate) async fn show(redis: &Redis, given: LockKey, format: Format) -> Resul
     } else if redis.is_stale() {
         outln!("{} may be held: this replica cannot know", key_text(&key));
     } else {
-        outln!("{} is free{}", key_text(&key), caveat(redis));
+        print_no_lock(redis, &key);
     }
     if is_found {
         name_other_job(redis, &given, &key).await;

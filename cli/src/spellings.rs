@@ -50,11 +50,13 @@ pub(crate) async fn meant(redis: &Redis, given: &LockKey) -> Result<Meant> {
         }
     }
     if found.is_none() && is_too_long(&plain) {
-        // The message below calls the key free, which needs a successful read.
+        // The message below says that no lock has the key, which needs a successful read.
         for reading in readings(&plain) {
             redis.holder(&reading).await?;
         }
-        refuse(&format!("{TOO_LONG}. If a log or a tool added the escapes or quotes, the key is free"));
+        refuse(&format!(
+            "{TOO_LONG}. If a log or a tool added the escapes or quotes, no lock has that exact key"
+        ));
     }
     let found = found.unwrap_or(Found { key: plain, places: Vec::new() });
     // The operator may mean a free key, and would otherwise release another lock without noticing.

@@ -56,7 +56,7 @@ async fn digest_from_a_log_line_shows_its_lock_or_fails_if_the_user_may_not_scan
     // With its prefix, a key of 16 digits is no digest.
     assert_eq!(
         output(&mut locks(&redis, &["show", "shop:4111111111111111"])).await,
-        ["4111111111111111 is free"]
+        ["no lock has the exact key 4111111111111111"]
     );
 }
 
@@ -90,7 +90,7 @@ async fn held_key_of_16_digits_and_free_keys_of_other_shapes_are_not_called_dige
     assert_eq!((field(&shown, "token"), &*notes), ("token", ""));
     for text in ["0123456789abcde", "0123456789abcdef0", "0123456789abcdeg", "0123456789abcdef/x"] {
         let (answer, notes) = streams(&mut locks(&redis, &["show", text]));
-        assert_eq!(answer, format!("{text} is free\n"));
+        assert_eq!(answer, format!("no lock has the exact key {text}\n"));
         assert!(notes.contains("The prefix is") && !notes.contains("digest"), "{notes}");
     }
 }
@@ -139,7 +139,10 @@ async fn key_with_an_id_of_16_digits_needs_no_scan() {
         "{ID}:cart",
     ] {
         let text = text.replace("ID", "4000123412341234");
-        assert_eq!(output(&mut locks(&redis, &["show", &text])).await, [format!("{text} is free")]);
+        assert_eq!(
+            output(&mut locks(&redis, &["show", &text])).await,
+            [format!("no lock has the exact key {text}")]
+        );
     }
 }
 
@@ -174,7 +177,7 @@ async fn free_key_in_the_field_key_wins_over_other_words_and_needs_no_scan_if_it
     assert!(shown.contains(&free) && !shown.contains("lot:7"), "{shown}");
     let () = redis.command(&["ACL", "SETUSER", "default", "-scan"]).await;
     let line = r#"INFO span_id=00f067aa0ba902b7 lock lost key="shop:order:42""#;
-    assert_eq!(output(&mut locks(&redis, &["show", line])).await, ["order:42 is free"]);
+    assert_eq!(output(&mut locks(&redis, &["show", line])).await, ["no lock has the exact key order:42"]);
 }
 
 #[tokio::test]

@@ -1,14 +1,12 @@
-//! An empty answer says where the tool has looked, and whether that server can know.
+//! An empty answer says where the tool has looked, and for which key.
 
-use serde_json::json;
-use test_support::eventually::{eventually, secs};
 use test_support::redis_server::RedisServer;
 use test_support::sentinels::Sentinel;
 
-use crate::{HELD, locks_at, run};
+use crate::{HELD, locks, locks_at, output, run};
 
 /// Each of these finds nothing on an empty server.
-const COMMANDS: [&[&str]; 6] = [
+pub(crate) const COMMANDS: [&[&str]; 6] = [
     &["list"],
     &["jobs"],
     &["show", "order:42"],
@@ -56,43 +54,19 @@ async fn empty_answer_names_the_server_and_the_database_but_no_login() {
 }
 
 #[tokio::test]
-async fn replica_without_a_link_gives_a_warning_and_status_3_and_one_with_a_link_does_not() {
-    let options = ["--repl-diskless-sync-delay", "0"];
-    let (master, replica) = tokio::join!(RedisServer::start_with(&options), RedisServer::start());
-    let assert_stale = async |url: &str, commands: &[&[&str]]| {
-        for arguments in commands {
-            let ended = run(&mut locks_at(url, arguments)).await;
-            assert!(ended.code == 3 && ended.stderr.contains("warning: "), "{ended:?}");
-            assert!(
-                ended.stderr.contains("replica") && !ended.stdout.concat().contains(" free"),
-                "{ended:?}"
-            );
+async fn pattern_or_other_text_for_a_held_lock_is_named_as_the_exact_key_and_not_called_free() {
+    let redis = RedisServer::start().await;
+    let () = redis.command(&["SET", "shop:order:42", HELD, "EX", "600"]).await;
+    let digest = output(&mut locks(&redis, &["digest", "order:42"])).await.concat();
+    let (labelled, row) = (format!("key:{digest}"), "bills  name  running  2027-01-10T03:00:00Z  1");
+    for (text, key) in
+        [("order:*", "order:*"), ("shop:order:*", "order:*"), (&labelled, &labelled), (row, row)]
+    {
+        for arguments in [&["show", text][..], &["release", text, HELD], &["release", text, HELD, "--yes"]] {
+            let answer = output(&mut locks(&redis, arguments)).await;
+            assert_eq!(answer, [format!("no lock has the exact key {key}")]);
         }
-    };
-    // A wrong password keeps the replica from reaching its master.
-    replica.config_set("masterauth", "wrong").await;
-    replica.config_set("masteruser", "nobody").await;
-    let () = replica.command(&["SET", "shop:old", HELD, "EX", "600"]).await;
-    let () = replica.command(&["REPLICAOF", "127.0.0.1", &master.addr().port().to_string()]).await;
-    assert_stale(&replica.url(), &COMMANDS).await;
-    assert_stale(&replica.url(), &[&["show", "old"], &["release", "old", HELD, "--yes"]]).await;
-    let shown = run(&mut locks_at(&replica.url(), &["show", "order:42", "--json"])).await.json();
-    assert_eq!([&shown["complete"], &shown["held"]], [&json!(false), &json!(null)]);
-    for server in [&master, &replica] {
-        let () = server.command(&["ACL", "SETUSER", "app", "on", ">secret", "~*", "+@all", "-info"]).await;
-    }
-    assert_stale(&replica.url().replace("//", "//app:secret@"), &COMMANDS).await;
-
-    replica.config_set("masterauth", "").await;
-    replica.config_set("masteruser", "").await;
-    eventually("the link", secs(60), async || {
-        replica.command::<String>(&["INFO", "replication"]).await.contains("master_link_status:up")
-    })
-    .await;
-    for url in [replica.url(), master.url().replace("//", "//app:secret@")] {
-        for arguments in COMMANDS {
-            let ended = run(&mut locks_at(&url, arguments)).await;
-            assert!(ended.code == 0 && !ended.stderr.contains("warning"), "{ended:?}");
-        }
+        let shown = run(&mut locks(&redis, &["show", text, "--json"])).await.json();
+        assert!(shown["key"] == key && shown["held"] == false && shown["complete"] == true, "{shown}");
     }
 }

@@ -260,7 +260,7 @@ async fn cli_shows_and_releases_a_running_job_by_name_without_scan_permission() 
         show(&redis, "bills").await.contains("holder     none\njob state  stopped")
     })
     .await;
-    assert_eq!(show(&redis, "mails").await, "mails is free");
+    assert_eq!(show(&redis, "mails").await, "no lock has the exact key mails");
 }
 
 #[tokio::test]
@@ -362,7 +362,7 @@ async fn release_of_a_job_keeps_a_finished_mark_and_the_mark_of_a_retry_and_repo
 
     let free = output(&mut locks(&redis, &["release", "bills", &token, "--yes"])).await.concat();
     assert!(
-        free.contains("free already") && free.contains(&format!("locks show job::bills:{NEW}")),
+        free.contains("no lock has the exact key") && free.contains(&format!("locks show job::bills:{NEW}")),
         "{free}"
     );
 }

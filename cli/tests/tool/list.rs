@@ -17,6 +17,7 @@ use test_support::twemproxy::Twemproxy;
 use tower_redis_lock::store::LockStore;
 use tower_redis_lock::{Locker, RedisStore};
 
+use crate::resharding::join;
 use crate::{PROGRAM, failure, locks, locks_at, output, run, start};
 
 fn listed_keys(list: &[String]) -> Vec<&str> {
@@ -86,16 +87,7 @@ async fn scan_always_finds_a_lock_on_a_cluster_master_that_owns_only_one_slot() 
     let () = large.command(&["CLUSTER", "ADDSLOTSRANGE", "0", "16383"]).await;
     let () = large.command(&["CLUSTER", "DELSLOTS", &slot.to_string()]).await;
     let () = small.command(&["CLUSTER", "ADDSLOTS", &slot.to_string()]).await;
-    let myself: String = small.command(&["CLUSTER", "NODES"]).await;
-    let bus_port = myself.split('@').nth(1).unwrap().split([' ', ',']).next().unwrap();
-    let () =
-        large.command(&["CLUSTER", "MEET", "127.0.0.1", &small.addr().port().to_string(), bus_port]).await;
-    for node in [&large, &small] {
-        eventually("the cluster to be up", secs(30), async || {
-            node.command::<String>(&["CLUSTER", "INFO"]).await.contains("cluster_state:ok")
-        })
-        .await;
-    }
+    join(&large, &small).await;
     let () = small.command(&["SET", "shop:order:1", "token"]).await;
 
     // Random keys would miss the slot in one of three runs.

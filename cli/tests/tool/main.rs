@@ -17,6 +17,8 @@ mod options;
 mod output;
 mod pasted;
 mod places;
+mod replicas;
+mod resharding;
 mod runbook;
 mod spellings;
 

@@ -101,7 +101,10 @@ async fn key_from_list_a_log_or_redis_cli_is_shown_and_released_in_the_form_of_l
             assert_eq!(redis.command::<Vec<Vec<u8>>>(&["KEYS", "shop:*"]).await, [[0_u8; 0]; 0]);
             let _lost = guard.release().await;
         }
-        assert_eq!(output(&mut locks(&redis, &["show", "--", listed])).await, [format!("{listed} is free")]);
+        assert_eq!(
+            output(&mut locks(&redis, &["show", "--", listed])).await,
+            [format!("no lock has the exact key {listed}")]
+        );
     }
 }
 
@@ -127,7 +130,10 @@ async fn text_with_a_malformed_escape_is_free_and_a_text_that_stays_too_long_is_
     let redis = RedisServer::start().await;
     let () = redis.command(&["SET", "shop:a\u{1}", "token"]).await;
     for text in ["a\\", r"a\x1", r"a\x+1", r"a\u{}", r"a\u{+1}", r"a\u{1", r"a\u{d800}", "\"\"", "\""] {
-        assert_eq!(output(&mut locks(&redis, &["show", text])).await, [format!("{text} is free")]);
+        assert_eq!(
+            output(&mut locks(&redis, &["show", text])).await,
+            [format!("no lock has the exact key {text}")]
+        );
     }
     for text in ["x".repeat(257), r"\xff".repeat(257), "x".repeat(5000)] {
         let refused = output_of(&mut locks(&redis, &["show", &text]));
@@ -161,7 +167,10 @@ async fn long_key_with_a_backslash_is_refused_unless_its_unescaped_form_names_a_
 
         // Without the prefix, both texts have at most 256 bytes.
         for fits in [text[1..].to_owned(), format!("shop:{}", &text[5..])] {
-            assert!(streams(&mut locks(&redis, &["show", &fits])).0.ends_with(" is free\n"), "{fits}");
+            assert!(
+                streams(&mut locks(&redis, &["show", &fits])).0.starts_with("no lock has the exact key "),
+                "{fits}"
+            );
             assert!(!digest(&fits).1.contains("over 256 bytes"), "{fits}");
         }
     }
@@ -295,7 +304,10 @@ async fn id_from_a_url_finds_its_lock_but_an_escaped_colon_separates_no_parts() 
         assert!(digest(text).1.contains(&locker.shown_key(&key)), "{text}");
     }
     let () = redis.command(&["SET", "shop:order:a:b", "token"]).await;
-    assert_eq!(output(&mut locks(&redis, &["show", "order:a%3Ab"])).await, ["order:a%3Ab is free"]);
+    assert_eq!(
+        output(&mut locks(&redis, &["show", "order:a%3Ab"])).await,
+        ["no lock has the exact key order:a%3Ab"]
+    );
 }
 
 #[tokio::test]

@@ -70,7 +70,10 @@ async fn free_key_costs_at_most_15_commands() {
     // The first run also loads the scripts.
     for _ in 0..2 {
         commands.lock().unwrap().clear();
-        assert_eq!(output(&mut locks_at(&url, &["show", "order:42"])).await, ["order:42 is free"]);
+        assert_eq!(
+            output(&mut locks_at(&url, &["show", "order:42"])).await,
+            ["no lock has the exact key order:42"]
+        );
     }
     let count = commands.lock().unwrap().len();
     assert!(count <= 15, "{count}");

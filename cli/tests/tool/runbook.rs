@@ -91,7 +91,7 @@ async fn forced_release_of_a_value_that_is_no_token_leads_to_a_command_that_free
         assert_eq!(shell(delete).await.stdout, ["1"]);
     }
     let free = shell(release).await;
-    assert!(free.code == 0 && free.stdout == ["order:42 was free already"; 2], "{free:?}");
+    assert!(free.code == 0 && free.stdout == ["no lock has the exact key order:42"; 2], "{free:?}");
 }
 
 #[tokio::test]

@@ -30,7 +30,10 @@ async fn cli_shows_and_releases_a_key_typed_with_or_without_escaping() {
             let _ = guard.release().await;
         }
     }
-    assert_eq!(output(&mut locks(&redis, &["show", "order:urn:x:1"])).await, ["order:urn:x:1 is free"]);
+    assert_eq!(
+        output(&mut locks(&redis, &["show", "order:urn:x:1"])).await,
+        ["no lock has the exact key order:urn:x:1"]
+    );
 }
 
 #[tokio::test]

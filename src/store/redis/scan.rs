@@ -1,6 +1,7 @@
 //! Lists stored keys for operators, and finds out whether that list can be trusted.
 
 use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -14,7 +15,7 @@ use super::commands;
 use super::connection::link::Link;
 use super::protocol::classify::is_split;
 use super::protocol::request::{Command, Request};
-use super::protocol::topology::shard;
+use super::protocol::topology::{Shard, shard};
 use super::routing::cluster::Cluster;
 use super::routing::router::Router;
 use super::store::RedisStore;
@@ -37,6 +38,39 @@ const JOINED: &str =
 
 type Pages<'a> = BoxStream<'a, Result<Vec<LockKey>, StoreError>>;
 
+/// The masters that a scan has to search.
+struct Masters {
+    /// One key of each master. `SCAN` has no key of its own, so the router needs these keys to send
+    /// it to every master.
+    keys: Vec<LockKey>,
+    /// The owners of the slots before the scan. Empty outside of a cluster.
+    owners: Arc<[Owner]>,
+}
+
+impl Masters {
+    fn of(cluster: &Cluster) -> Self {
+        // The owners are read first, so that they cannot be newer than the choice of the keys.
+        let owners = owners_in(&cluster.slot_map().unwrap_or_default());
+        // These keys only select a master, so they need no prefix. A hash tag in the prefix would
+        // put them all into one slot, and the other masters would not be scanned.
+        let keys =
+            cluster.key_of_each_master(|| LockKey::without_escaping(OwnerToken::random().as_str()).ok());
+        Self { keys, owners }
+    }
+}
+
+/// A range of slots, and the node id of its master.
+type Owner = (RangeInclusive<usize>, Vec<u8>);
+
+/// The part of a slot map on which all nodes agree while no slot moves. Nodes can list the ranges
+/// in different orders, and know different addresses and replicas.
+fn owners_in(shards: &[Shard]) -> Arc<[Owner]> {
+    let owner = |(slots, nodes): &Shard| Some((slots.clone(), nodes.first()?.1.clone()));
+    let mut owners: Vec<_> = shards.iter().filter_map(owner).collect();
+    owners.sort_by_key(|(slots, _)| *slots.start());
+    owners.into()
+}
+
 /// How far the scan of one master is.
 struct Position {
     cursor: String,
@@ -52,25 +86,29 @@ impl RedisStore {
     /// `Locker`, which would add the prefix a second time.
     ///
     /// This method is meant for admin tools, because it iterates over the whole database. In a
-    /// cluster, it may miss keys whose slot is being migrated, even to a master that has no slot yet.
+    /// cluster, it may miss the keys of a slot whose key-by-key migration has not ended yet.
     ///
     /// If a page comes over another connection, as after a failover, the scan of that master starts
     /// again. A proxy that switches servers without closing its connections can still hide keys.
     ///
     /// # Errors
     ///
-    /// Fails if a master is unavailable, if its connection changes more than three times, if the Redis
-    /// user may not run `SCAN`, or if a proxy does not forward `SCAN` to exactly one server. A service's
-    /// Redis user normally lacks the `SCAN` permission. To get the keys of the other masters if one is
-    /// unavailable, use [`scan_masters`](Self::scan_masters).
+    /// Fails if a master is unavailable, or if its connection changes more than three times. In a
+    /// cluster, it also fails if a slot gets another master during the scan, as in a resharding or a
+    /// failover: try again. To get the keys that could be found despite such an error, use
+    /// [`scan_masters`](Self::scan_masters).
+    ///
+    /// Also fails if a proxy does not forward `SCAN` to exactly one server, or if the Redis user may
+    /// not run `SCAN`. A service's Redis user normally lacks that permission.
     ///
     /// # Cancel safety
     ///
     /// The future can be dropped at any time.
     pub async fn scan(&self, prefix: &str) -> Result<Vec<LockKey>, StoreError> {
         let mut keys = BTreeSet::new();
-        for of_master in self.key_of_each_master(prefix).await? {
-            let mut pages = self.pages(of_master, prefix);
+        let masters = self.masters(prefix).await?;
+        for of_master in masters.keys {
+            let mut pages = self.pages(of_master, &masters.owners, prefix);
             while let Some(page) = pages.next().await {
                 keys.extend(page?);
             }
@@ -84,6 +122,8 @@ impl RedisStore {
     /// Each entry has the master's address, as [`master_of`](Self::master_of) returns it, and a stream
     /// of pages. A page is the result of searching about 1,000 keys, and may be empty. Keys are not
     /// sorted, and may appear twice. A stream ends after its first error, such as no reply within 5 s.
+    /// The keys are complete only if all streams end without an error, because a slot that has moved
+    /// is reported after a stream's last page.
     ///
     /// ```no_run
     /// use futures_util::StreamExt;
@@ -109,18 +149,18 @@ impl RedisStore {
     ///
     /// The future and the streams can be dropped at any time.
     pub async fn scan_masters(&self, prefix: &str) -> Result<Vec<(Option<String>, Pages<'_>)>, StoreError> {
-        let of_masters = tokio::select! {
+        let masters = tokio::select! {
             biased;
-            keys = self.key_of_each_master(prefix) => keys,
-            keys = self.masters_after_redirect() => Ok(keys),
+            masters = self.masters(prefix) => masters,
+            masters = self.masters_after_redirect() => Ok(masters),
         };
-        let of_masters = match of_masters {
+        let Masters { keys, owners } = match masters {
             Err(error) if error.kind() == StoreErrorKind::ClusterDown => {
                 self.masters_without_redirect().await.ok_or(error)?
             }
-            keys => keys?,
+            masters => masters?,
         };
-        Ok(of_masters.into_iter().map(|key| (self.master_of(&key), self.pages(key, prefix))).collect())
+        Ok(keys.into_iter().map(|key| (self.master_of(&key), self.pages(key, &owners, prefix))).collect())
     }
 
     /// Returns the `host:port` of the cluster master that owns `key`, which includes its prefix.
@@ -168,42 +208,41 @@ impl RedisStore {
         Ok(held.map(|(place, _)| place.clone()).collect())
     }
 
-    /// Checks that the store's reads have not come from a replica that is cut off from its master. Such
-    /// a server answers each read, but lacks the current locks. Call this method after the reads. Unless
-    /// the server has said in its handshake that it is a replica, no command is sent.
+    /// Checks that the store's reads have not come from a replica. Call this method after the reads.
+    ///
+    /// A replica answers each read, but can lack the current locks even while it reports that its
+    /// link to the master is up. A cluster's replica redirects reads, so its URL passes this check. So
+    /// does a replica behind a proxy that does not forward `HELLO`.
     ///
     /// # Errors
     ///
-    /// Fails if the server is a replica, and does not confirm by `INFO` that its link to the master is up.
+    /// Fails if the server was a replica when the store last connected to it, or has become one since.
     ///
     /// # Cancel safety
     ///
     /// The future can be dropped at any time.
     pub async fn check_replica_link(&self) -> Result<(), StoreError> {
+        let server = self.router.connector();
         // With Sentinel or in a cluster, the store reads only from masters.
-        let Router::One(server, ..) = &self.router else { return Ok(()) };
-        if !self.router.is_one_address() || !server.connector().is_replica() {
-            return Ok(());
+        if self.router.is_one_address() && (server.is_replica() || server.was_demoted().await) {
+            return Err(StoreError::new(StoreErrorKind::ReadOnly, "the server is a replica"));
         }
-        let request = Request::new(Command::Queries(&[&["INFO", "replication"]]));
-        let reply = server.run(SCAN_COMMAND_TIMEOUT, &request).await;
-        let reply = reply.map_err(|error| error.in_step("asking a replica for its link to the master"))?;
-        let info: String = from_redis_value(reply.value).unwrap_or_default();
-        if info.lines().any(|line| matches!(line, "master_link_status:up" | "role:master")) {
-            return Ok(());
-        }
-        Err(StoreError::new(StoreErrorKind::ReadOnly, "the server is a replica without a link to its master"))
+        Ok(())
     }
 
-    /// Scans the master that owns the key `of_master`.
-    fn pages(&self, of_master: LockKey, prefix: &str) -> Pages<'_> {
+    /// Scans the master that owns the key `of_master`, and then checks that the slots still have
+    /// these `owners`.
+    fn pages(&self, of_master: LockKey, owners: &Arc<[Owner]>, prefix: &str) -> Pages<'_> {
         let literal = |c: char| if "*?[]\\".contains(c) { format!("\\{c}") } else { c.to_string() };
         let pattern = prefix.chars().map(literal).collect::<String>() + "*";
+        let owners = Arc::clone(owners);
         let next_page = move |position: Option<Position>| {
-            let (of_master, pattern) = (of_master.clone(), pattern.clone());
+            let (of_master, owners, pattern) = (of_master.clone(), Arc::clone(&owners), pattern.clone());
             async move {
-                let Some(position) = position else { return Ok(None) };
-                self.page(&of_master, &pattern, position).await.map(Some)
+                match position {
+                    Some(position) => self.page(&of_master, &pattern, position).await.map(Some),
+                    None => self.check_owners(&of_master, &owners).await.map(|()| None),
+                }
             }
         };
         let start = Position { cursor: START.to_owned(), link: Weak::new(), restarts: 0 };
@@ -243,38 +282,63 @@ impl RedisStore {
         Ok((keys, Some(Position { cursor: START.to_owned(), link, restarts: restarts + 1 })))
     }
 
-    /// Returns one key for each master. `SCAN` has no key of its own, so the router needs these
-    /// keys to send it to every master.
-    async fn key_of_each_master(&self, prefix: &str) -> Result<Vec<LockKey>, StoreError> {
+    /// Fails if a slot has another master than `before`. Its keys may have moved to a master that
+    /// was already scanned. If `of_master` moved with it, the rest of its former master was skipped.
+    ///
+    /// This asks the scanned master itself, because other nodes learn of a move only later.
+    async fn check_owners(&self, of_master: &LockKey, before: &[Owner]) -> Result<(), StoreError> {
+        if before.is_empty() || *self.owners_known_to(of_master).await? == *before {
+            return Ok(());
+        }
+        let message = "SCAN failed: slots of the cluster got another master during the scan \
+            (try again after the resharding or failover)";
+        Err(StoreError::new(StoreErrorKind::ClusterDown, message))
+    }
+
+    /// Asks the server that owns `key` for the owners of all slots.
+    async fn owners_known_to(&self, key: &LockKey) -> Result<Arc<[Owner]>, StoreError> {
+        let question = Request::new(Command::Queries(&[&["CLUSTER", "SLOTS"]]));
+        let reply = self.router.run(key, SCAN_COMMAND_TIMEOUT, &question).await;
+        let reply = reply.map_err(|error| error.in_step("reading the slots of the cluster"))?;
+        let Value::Array(shards) = reply.value else { return Err(reply.unexpected("a reply")) };
+        Ok(owners_in(&Vec::from_iter(shards.into_iter().filter_map(shard))))
+    }
+
+    async fn masters(&self, prefix: &str) -> Result<Masters, StoreError> {
         let check = Check::new(prefix.as_bytes());
         let examination = StartupCheck { store: self, router: &self.router, check };
         let (mut topology, mut keys) = examination.topology().await?;
-        if self.router.is_one_address() && self.finds_cluster(&keys[0]).await {
+        let mut owners: Arc<[Owner]> = Arc::default();
+        if self.router.is_one_address() {
+            // The only master of a cluster redirects nothing, but its slots can move too.
+            owners = self.owners_known_to(&keys[0]).await.unwrap_or_default();
+        }
+        if !owners.is_empty() && self.finds_cluster(&keys[0], &owners).await {
             (topology, keys) = examination.topology().await?;
         }
         if topology.advice().is_some() {
             return Err(StoreError::new(StoreErrorKind::NoPermission, topology.state()));
         }
-        Ok(self.router.cluster().map_or(keys, |cluster| selectors(cluster)))
+        Ok(self.router.cluster().map_or(Masters { keys, owners }, |cluster| Masters::of(cluster)))
     }
 
     /// Resolves as soon as the store knows the masters of a cluster, and otherwise never.
-    /// `key_of_each_master` provokes a redirect by reading keys, and would wait for all of these
+    /// `masters` provokes a redirect by reading keys, and would wait for all of these
     /// reads, even for those that are redirected to a silent master.
-    async fn masters_after_redirect(&self) -> Vec<LockKey> {
+    async fn masters_after_redirect(&self) -> Masters {
         loop {
             sleep(REDIRECT_CHECK_EVERY).await;
             if let Some(cluster) = self.router.cluster()
                 && cluster.learn(SCAN_COMMAND_TIMEOUT).await.is_ok()
             {
-                return selectors(cluster);
+                return Masters::of(cluster);
             }
         }
     }
 
     /// A cluster that is down redirects no command, so the router would never leave the URL's single
     /// server. Its nodes still report their slots, and answer `SCAN`.
-    async fn masters_without_redirect(&self) -> Option<Vec<LockKey>> {
+    async fn masters_without_redirect(&self) -> Option<Masters> {
         let Router::One(server, router, slot_map) = &self.router else { return None };
         let cluster = Cluster::new(
             vec![server.connector().clone()],
@@ -282,18 +346,15 @@ impl RedisStore {
             Arc::clone(slot_map),
         );
         cluster.learn(SCAN_COMMAND_TIMEOUT).await.ok()?;
-        Some(selectors(router.get_or_init(|| cluster)))
+        Some(Masters::of(router.get_or_init(|| cluster)))
     }
 
     /// Returns whether the URL's single server is a cluster node, switching the router to cluster
     /// mode if so. Only a redirect makes the router switch, so this provokes one by reading a key
     /// in every slot range from `CLUSTER SLOTS`. Random keys are not enough: if this node owns
     /// nearly all slots, they might all land on it, and the scan would miss the other masters.
-    async fn finds_cluster(&self, key: &LockKey) -> bool {
-        let question = Request::new(Command::Queries(&[&["CLUSTER", "SLOTS"]]));
-        let answer = self.router.run(key, SCAN_COMMAND_TIMEOUT, &question).await.map(|reply| reply.value);
-        let Ok(Value::Array(shards)) = answer else { return false };
-        for (slots, _) in shards.into_iter().filter_map(shard) {
+    async fn finds_cluster(&self, key: &LockKey, owners: &[Owner]) -> bool {
+        for (slots, _) in owners {
             let _holder = self.holder(&key.in_slot(*slots.start()), SCAN_COMMAND_TIMEOUT).await;
         }
         self.router.cluster().is_some()
@@ -325,10 +386,4 @@ impl RedisStore {
         };
         error.in_step("SCAN").with_advice(Some(advice))
     }
-}
-
-/// Returns one key for each master. These keys only select a master, so they need no prefix. A hash
-/// tag in the prefix would put them all into one slot, and the other masters would not be scanned.
-fn selectors(cluster: &Cluster) -> Vec<LockKey> {
-    cluster.key_of_each_master(|| LockKey::without_escaping(OwnerToken::random().as_str()).ok())
 }

@@ -231,18 +231,22 @@ impl Connector {
     /// that later commands reconnect. An explicit query is needed because a demoted master may keep
     /// its connections open and even accept writes, without returning any error.
     pub(crate) async fn confirm_role(self) {
-        let Some(link) = self.borrow() else { return };
-        let Some(question) = link.role_query else { return };
+        if self.was_demoted().await {
+            self.links().iter().for_each(|link| link.retire());
+        }
+    }
+
+    /// Whether a server that was a master in its handshake now answers that it is a replica.
+    pub(crate) async fn was_demoted(&self) -> bool {
+        let Some(link) = self.borrow() else { return false };
+        let Some(question) = link.role_query else { return false };
         let reply = timeout(
             ROLE_QUERY_TIMEOUT,
             link.request(&Request::new(Command::Queries(&[question])), ROLE_QUERY_TIMEOUT),
         )
         .await;
-        if let Ok(Ok(reply)) = reply
-            && Hello::read(reply.value).is_replica() == Some(true)
-        {
-            self.links().iter().for_each(|link| link.retire());
-        }
+        let Ok(Ok(reply)) = reply else { return false };
+        Hello::read(reply.value).is_replica() == Some(true)
     }
 }
 

@@ -308,6 +308,11 @@ impl Cluster {
         slots.nodes.iter().filter(may_own).map(|node| node.connector().clone()).collect()
     }
 
+    /// The slot map that the store fetched last.
+    pub(crate) fn slot_map(&self) -> Option<Arc<Vec<Shard>>> {
+        self.state().answer.clone()
+    }
+
     /// Returns one key owned by each master, so that the caller can route a command to every
     /// master. `make` generates random keys to choose from.
     pub(crate) fn key_of_each_master(&self, make: impl Fn() -> Option<LockKey>) -> Vec<LockKey> {
