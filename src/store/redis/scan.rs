@@ -125,17 +125,25 @@ impl RedisStore {
     /// The keys are complete only if all streams end without an error, because a slot that has moved
     /// is reported after a stream's last page.
     ///
+    /// **Read all pages before you do slow work with their keys.** A master's scan starts again
+    /// whenever its connection changes, and fails at the fourth change. A slow caller can reach that
+    /// limit without a failover, if Redis stalls or a proxy closes idle connections.
+    ///
     /// ```no_run
     /// use futures_util::StreamExt;
     ///
     /// # async fn example(store: tower_redis_lock::RedisStore) -> Result<(), Box<dyn std::error::Error>> {
+    /// let mut keys = std::collections::BTreeSet::new();
     /// for (master, mut pages) in store.scan_masters("shop:prod:").await? {
     ///     while let Some(page) = pages.next().await {
     ///         match page {
-    ///             Ok(keys) => keys.iter().for_each(|key| println!("{key}")),
-    ///             Err(error) => println!("keys of {master:?} are missing: {error}"),
+    ///             Ok(page) => keys.extend(page),
+    ///             Err(error) => eprintln!("keys of {master:?} are missing: {error}"),
     ///         }
     ///     }
+    /// }
+    /// for key in keys {
+    ///     println!("{key}");
     /// }
     /// # Ok(())
     /// # }
