@@ -33,7 +33,7 @@ async fn redis_cli_command_finds_the_lock_of_an_id_with_braces_under_the_key_tha
     let (key, _) = after.split_once('`').unwrap();
     let command = blocks(page, "sh").into_iter().find(|block| block.contains(" GET \"")).unwrap();
     let mut shell = bash(&command.replace("order:42", key));
-    shell.env("ADMIN_URL", redis.url()).env("LOCK_PREFIX", "orders:");
+    shell.env("MASTER_URL", redis.url()).env("LOCK_PREFIX", "orders:");
     let output = tokio::task::spawn_blocking(move || output_of(&mut shell)).await.unwrap();
     assert!(String::from_utf8_lossy(&output.stdout).contains("orders-1"), "{output:?}");
 }
@@ -54,7 +54,7 @@ async fn each_redis_cli_command_of_the_runbook_prints_a_refusal() {
     for (url, refusal) in [(limited, "NOPERM "), (redis.url(), "NOAUTH "), (closed, "Connection refused")] {
         for command in &commands {
             let mut shell = bash(command);
-            shell.env("ADMIN_URL", &url).env("LOCK_PREFIX", "orders:");
+            shell.env("MASTER_URL", &url).env("LOCK_PREFIX", "orders:");
             let output = tokio::task::spawn_blocking(move || output_of(&mut shell)).await.unwrap();
             let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
             assert!(text.contains(refusal) && !text.contains("bash:"), "{command}\n{text}");
@@ -72,7 +72,7 @@ async fn stall_of_redis_does_not_count_as_a_clock_that_is_ahead() {
     for (stall, ahead) in [(0, 0), (3, 0), (3, 60)] {
         let date = format!("date() {{ echo $(($(command date +%s) - {ahead})); }}");
         let mut shell = bash(&format!("{date}\n{command}"));
-        shell.env("ADMIN_URL", redis.url());
+        shell.env("MASTER_URL", redis.url());
         redis.pause().await;
         let output = tokio::task::spawn_blocking(move || output_of(&mut shell));
         tokio::time::sleep(secs(stall)).await;

@@ -34,7 +34,7 @@ fn quoted(text: &str) -> &str {
 
 async fn run(script: &str, url: &str) -> String {
     let mut shell = bash(script);
-    shell.env("ADMIN_URL", url).env("LOCK_PREFIX", "orders:");
+    shell.env("MASTER_URL", url).env("LOCK_PREFIX", "orders:");
     let output = tokio::task::spawn_blocking(move || output_of(&mut shell)).await.unwrap();
     assert!(output.status.success(), "{script}\n{output:?}");
     String::from_utf8(output.stdout).unwrap()
