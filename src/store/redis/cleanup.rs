@@ -12,10 +12,11 @@ use futures_util::future::join_all;
 use tokio::time::timeout;
 
 use super::connection::link::{Order, Reply, Sent};
+use super::connection::reconnect::unresponsive::until_silent;
 use super::protocol::request::Request;
 use crate::store::{Attempt, Release, StoreError, StoreErrorKind, Unanswered};
 
-/// If a cleanup's release gets no reply within this time plus two round trips, the connection is
+/// If a cleanup's connection answers nothing for this time plus two round trips, the connection is
 /// marked for replacement. The value equals the default command timeout.
 const SILENT_AFTER: Duration = Duration::from_millis(500);
 
@@ -86,9 +87,11 @@ async fn release_after_attempt(
     let Some(link) = sent.link.upgrade() else { return ended.await };
     let answered = async {
         let mut reply = pin!(Arc::clone(&link).request(release, limit));
-        let reply = match timeout(SILENT_AFTER + link.round_trip() * 2, &mut reply).await {
-            Ok(reply) => reply,
-            Err(_) => {
+        let replies = link.replies();
+        let reply = tokio::select! {
+            biased;
+            reply = &mut reply => reply,
+            () = until_silent(&replies, SILENT_AFTER + link.round_trip() * 2) => {
                 // Mark the connection as unresponsive, so that the next command reconnects. A
                 // request that times out normally does this. But if callers always cancel their
                 // requests before the timeout, only this cleanup notices the dead connection.

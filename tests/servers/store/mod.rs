@@ -1,5 +1,6 @@
 //! The Redis store: the contract suite on each kind of connection, and faults of servers.
 
+mod backlog;
 mod cluster;
 mod failed_login;
 mod failover;

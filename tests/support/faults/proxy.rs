@@ -14,7 +14,7 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{Notify, mpsc, watch};
+use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
 
@@ -30,6 +30,8 @@ struct Faults {
     delay_replies: Duration,
     /// When the packets of connections from before that time are lost.
     packet_loss: Option<Range<Instant>>,
+    /// Connections from before that time need a permit for each reply.
+    rationed: Option<(std::time::Instant, Arc<Semaphore>)>,
     /// Connections of an older generation are closed.
     generation: u64,
 }
@@ -90,6 +92,7 @@ impl Proxy {
             delay_commands: Duration::ZERO,
             delay_replies: Duration::ZERO,
             packet_loss: None,
+            rationed: None,
             generation: 0,
         });
         let swallows = Swallows::default();
@@ -133,6 +136,15 @@ impl Proxy {
     /// Delays each reply.
     pub fn delay_replies(&self, by: Duration) {
         self.faults.send_modify(|faults| faults.delay_replies = by);
+    }
+
+    /// From now on, each reply on the open connections waits for a permit of the returned semaphore, like a reply
+    /// behind a backlog. New connections work.
+    pub fn ration_replies(&self) -> Arc<Semaphore> {
+        let permits = Arc::new(Semaphore::new(0));
+        self.faults
+            .send_modify(|faults| faults.rationed = Some((std::time::Instant::now(), Arc::clone(&permits))));
+        permits
     }
 
     /// Forwards the next command, and swallows its reply and all later ones, on `count`
@@ -285,7 +297,7 @@ async fn forward(
         unanswered.lock().unwrap().push_back(command_name(frame));
         match &now.packet_loss {
             Some(loss) if opened < loss.start && loss.contains(&Instant::now()) => {
-                Some(Delivery { times: 1, at: loss.end, is_retransmitted: true })
+                Some(Delivery { times: 1, at: loss.end, is_retransmitted: true, permits: None })
             }
             _ => Some(Delivery::after(now.delay_commands, 1)),
         }
@@ -296,7 +308,10 @@ async fn forward(
             silenced.store(is_to_be_swallowed(&swallows, &command), Ordering::Relaxed);
         }
         let times = if is_push(frame) { None } else { copies.lock().unwrap().pop_front() };
-        (!silenced.load(Ordering::Relaxed)).then(|| Delivery::after(now.delay_replies, times.unwrap_or(1)))
+        let permits =
+            now.rationed.clone().filter(|(since, _)| opened.into_std() < *since).map(|(_, permits)| permits);
+        (!silenced.load(Ordering::Relaxed))
+            .then(|| Delivery { permits, ..Delivery::after(now.delay_replies, times.unwrap_or(1)) })
     };
     let traffic = async {
         tokio::join!(
@@ -325,11 +340,12 @@ struct Delivery {
     times: usize,
     at: Instant,
     is_retransmitted: bool,
+    permits: Option<Arc<Semaphore>>,
 }
 
 impl Delivery {
     fn after(delay: Duration, times: usize) -> Self {
-        Self { times, at: Instant::now() + delay, is_retransmitted: false }
+        Self { times, at: Instant::now() + delay, is_retransmitted: false, permits: None }
     }
 }
 
@@ -358,6 +374,9 @@ async fn pump(
     let write = async move {
         while let Some((frame, delivery)) = due.recv().await {
             tokio::time::sleep_until(delivery.at).await;
+            if let Some(permits) = &delivery.permits {
+                permits.acquire().await.expect("an open semaphore").forget();
+            }
             if thaw.wait_for(|now| !now.frozen).await.is_err() || to.write_all(&frame).await.is_err() {
                 return;
             }

@@ -193,6 +193,7 @@ impl Sentinels {
             // Resend even a successful command if the master has changed in the meantime. The old
             // master keeps accepting writes for a while, but they never reach the new master.
             Ok(_) => true,
+            Err(error) if error.is_behind_replies() => return result,
             Err(error) if matches!(error.kind(), ReadOnly | Loading | NoReplicas | Connect | Timeout) => {
                 self.failed(&server);
                 if error.kind() == Timeout || timeout(budget.left(), self.ask_in_background()).await.is_err()

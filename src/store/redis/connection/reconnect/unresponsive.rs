@@ -8,10 +8,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use crate::store::redis::connection::link::{Link, Order};
 use crate::store::redis::connection::open::hello::ask_harmless;
+use crate::store::redis::connection::transport::reply_counter::ReplySnapshot;
 use crate::store::redis::connection::transport::task::spawn_to_end;
 
 /// How long a replaced connection stays open for pending replies. This allows several TCP
@@ -23,6 +24,21 @@ pub(crate) async fn answers(link: &Link, limit: Duration) -> bool {
     let sent = link.ask();
     let answer = timeout(limit, ask_harmless(&link.transport, link.role_query)).await;
     answer.is_ok_and(|answer| answer.inspect(|_| link.answered(sent)).is_ok())
+}
+
+/// Returns when the connection of `replies` has answered nothing for one whole `period`.
+///
+/// **A connection that keeps answering is not silent,** however long one command waits. Redis answers in
+/// order, so that command is only behind a backlog. Resending it, or replacing the connection, would add
+/// to the backlog, and a busy service would never recover from a short stall.
+pub(crate) async fn until_silent(replies: &ReplySnapshot, period: Duration) {
+    loop {
+        let before = replies.again();
+        sleep(period).await;
+        if before.lasts() {
+            return;
+        }
+    }
 }
 
 /// Takes `link` out of use, and closes it when it has answered all its commands, or after

@@ -148,6 +148,10 @@ impl Pipe {
         (answered < sent).then(|| ReplySnapshot::new(&self.shared.answered, answered))
     }
 
+    pub(crate) fn replies(&self) -> ReplySnapshot {
+        self.shared.answered.snapshot()
+    }
+
     /// When the last reply arrived for which its caller had stopped waiting, usually after a timeout.
     pub(crate) fn late_reply_at(&self) -> Option<Moment> {
         *self.shared.late_reply_at.lock()

@@ -6,18 +6,24 @@
 //! latency to Redis, throughput is the same.
 
 use std::panic::{AssertUnwindSafe, resume_unwind};
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bb8_redis::{RedisConnectionManager, bb8};
 use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use redis::aio::MultiplexedConnection;
 use redis::{
     AsyncConnectionConfig, Client, ConnectionInfo, ErrorKind, Pipeline, ProtocolVersion, PushInfo,
     RedisResult, Value,
 };
+use tokio::runtime::Handle;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::reply_counter::{ReplyCount, ReplySnapshot};
+use super::task::spawn_to_end;
 use super::tracking::Tracking;
 use crate::store::StoreError;
 use crate::store::redis::protocol::classify::store_error;
@@ -28,13 +34,22 @@ const QUEUE: usize = 1 << 20;
 
 pub(crate) type Pool = bb8::Pool<RedisConnectionManager>;
 
-pub(crate) struct Multiplexed(MultiplexedConnection, ReplyCount);
+pub(crate) struct Multiplexed {
+    connection: MultiplexedConnection,
+    answered: ReplyCount,
+    /// Ends the tasks that wait for replies to cancelled commands, which would keep the socket open.
+    open: DropGuard,
+}
 
 impl Multiplexed {
+    fn new(connection: MultiplexedConnection) -> Self {
+        Self { connection, answered: ReplyCount::default(), open: CancellationToken::new().drop_guard() }
+    }
+
     pub(crate) async fn from_pool(pool: &Pool) -> RedisResult<Self> {
         let mut connection = or_provider_error(pool.dedicated_connection()).await?;
         connection.set_response_timeout(Duration::MAX);
-        Ok(Self(connection, ReplyCount::default()))
+        Ok(Self::new(connection))
     }
 
     /// Connects and logs in.
@@ -54,14 +69,11 @@ impl Multiplexed {
         let client = Client::open(info)?;
         let connection =
             or_provider_error(client.get_multiplexed_async_connection_with_config(&config)).await?;
-        Ok(Self(connection, ReplyCount::default()))
+        Ok(Self::new(connection))
     }
 
-    /// Takes a snapshot of the reply count, so that the caller can later check for new replies. The
-    /// count misses replies to cancelled commands, which the `redis` crate discards, so a slow
-    /// connection may look unresponsive.
-    pub(crate) fn silence(&self) -> ReplySnapshot {
-        ReplySnapshot::new(&self.1, self.1.get())
+    pub(crate) fn replies(&self) -> ReplySnapshot {
+        self.answered.snapshot()
     }
 
     /// Whether the connection is closed. The `redis` crate has no method for this, so this starts a
@@ -69,24 +81,63 @@ impl Multiplexed {
     pub(crate) fn is_closed(&self) -> bool {
         let mut command = Pipeline::new();
         command.cmd("EVALSHA").arg("0".repeat(40)).arg(1).arg("tower-redis-lock");
-        self.send(command, false).now_or_never().is_some_and(|reply| reply.is_err())
+        self.exchange(command, false).now_or_never().is_some_and(|reply| reply.is_err())
     }
 
     /// Sends the commands. Returns the reply, or an array of the replies of several commands. Replies
     /// to `ASKING` are left out.
-    pub(crate) async fn send(&self, commands: Pipeline, is_asking: bool) -> Result<Value, StoreError> {
-        let mut connection = self.0.clone();
-        let mut sending = std::pin::pin!(connection.send_packed_commands(&commands, 0, commands.len()));
-        let replies = match sending.as_mut().now_or_never() {
-            // Failure on the first poll means that the connection was already closed and nothing
-            // was sent. The `redis` crate offers no other way to detect unsent commands.
-            Some(replies) => replies.map_err(|error| store_error(&error).never_sent())?,
-            None => sending.await.map_err(|error| store_error(&error))?,
-        };
-        self.1.add_one();
-        let asking = usize::from(is_asking);
-        let mut replies: Vec<_> = replies.into_iter().skip(asking).step_by(1 + asking).collect();
-        Ok(if replies.len() == 1 { replies.remove(0) } else { Value::Array(replies) })
+    pub(crate) fn send(&self, commands: Pipeline, is_asking: bool) -> Replies<'_> {
+        Replies { exchange: Some(self.exchange(commands, is_asking).boxed()), closed: self.open.token() }
+    }
+
+    fn exchange(
+        &self,
+        commands: Pipeline,
+        is_asking: bool,
+    ) -> impl Future<Output = Result<Value, StoreError>> + use<> {
+        let (mut connection, answered) = (self.connection.clone(), self.answered.clone());
+        async move {
+            let mut sending = std::pin::pin!(connection.send_packed_commands(&commands, 0, commands.len()));
+            let replies = match sending.as_mut().now_or_never() {
+                // Failure on the first poll means that the connection was already closed and nothing
+                // was sent. The `redis` crate offers no other way to detect unsent commands.
+                Some(replies) => replies.map_err(|error| store_error(&error).never_sent())?,
+                None => sending.await.map_err(|error| store_error(&error))?,
+            };
+            answered.add_one();
+            let asking = usize::from(is_asking);
+            let mut replies: Vec<_> = replies.into_iter().skip(asking).step_by(1 + asking).collect();
+            Ok(if replies.len() == 1 { replies.remove(0) } else { Value::Array(replies) })
+        }
+    }
+}
+
+/// The replies to one request. If its caller leaves, a task waits for them, so that they are counted. The
+/// `redis` crate would discard them, and a connection whose replies all come too late would look silent.
+pub(crate) struct Replies<'a> {
+    /// `None` once the replies have arrived.
+    exchange: Option<BoxFuture<'static, Result<Value, StoreError>>>,
+    closed: &'a CancellationToken,
+}
+
+impl Future for Replies<'_> {
+    type Output = Result<Value, StoreError>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        let Some(exchange) = &mut self.exchange else { return Poll::Pending };
+        let replies = ready!(exchange.poll_unpin(cx));
+        self.exchange = None;
+        Poll::Ready(replies)
+    }
+}
+
+impl Drop for Replies<'_> {
+    fn drop(&mut self) {
+        if let Some(exchange) = self.exchange.take()
+            && Handle::try_current().is_ok()
+        {
+            spawn_to_end(self.closed.clone().run_until_cancelled_owned(exchange));
+        }
     }
 }
 

@@ -26,9 +26,18 @@ impl ReplyCount {
     pub(crate) fn get(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
+
+    pub(crate) fn snapshot(&self) -> ReplySnapshot {
+        ReplySnapshot::new(self, self.get())
+    }
 }
 
 impl ReplySnapshot {
+    /// A new snapshot of the same connection.
+    pub(crate) fn again(&self) -> Self {
+        self.count.snapshot()
+    }
+
     /// Creates a snapshot of `count`. `began_at` is the number of replies received so far.
     pub(crate) fn new(count: &ReplyCount, began_at: u64) -> Self {
         Self { count: count.clone(), began_at }
