@@ -19,7 +19,7 @@ mod workers;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use self::contention::{busy, crowd, hot_key, instances, several_keys, single_flight};
+use self::contention::{busy, crowd, hot_key, instances, several_keys, single_flight, starvation};
 use self::cost::{curve, instructions, jobs, many, service};
 use self::faults::{failover, races, recovery};
 use self::harness::plan::Plan;
@@ -88,6 +88,9 @@ async fn measure(plan: Plan) {
     }
     if plan.includes("hot_key") {
         hot_key::measure(&server, &plan, &mut report).await;
+    }
+    if plan.includes("starvation") {
+        starvation::measure(&server, &plan, &mut report).await;
     }
     if plan.includes("several_keys") {
         several_keys::measure(&server, &plan, &mut report).await;

@@ -2,10 +2,11 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
+use crate::contenders::instance;
 use crate::contention::{busy, crowd};
 use crate::cost::{jobs, many, service};
 use crate::faults::standby::{self, Work};
-use crate::faults::{recovery, witness};
+use crate::faults::witness;
 use crate::harness::load::Load;
 use crate::harness::processes::{WORKER, answer_each, print_all, wait_for_start};
 use crate::servers::network;
@@ -19,7 +20,7 @@ pub(crate) async fn run(arguments: &[String]) -> bool {
     let count = || more.parse().expect("a number");
     match kind {
         "service" => service::serve(url, more).await,
-        "recovering" => recovery::serve(url, more).await,
+        "recovering" => instance::serve(url, more).await,
         "network" => {
             let port = network::listen(url, Duration::from_micros(count() as u64));
             answer_each(async || [f64::from(port)]).await;

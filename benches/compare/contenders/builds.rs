@@ -16,15 +16,21 @@ pub(crate) struct Build {
 }
 
 impl Build {
-    /// These `locks` of this program, and then ours of each other build.
+    /// These `locks` of this program, and then ours among them of each other build.
     pub(crate) fn all(locks: &[&'static str]) -> Vec<Self> {
-        let own = locks.iter().map(|lock| Self { name: lock, lock, program: this_program() });
-        let listed = std::env::var_os("OTHER_BUILDS");
-        let others = listed.iter().flat_map(std::env::split_paths).map(|program| {
-            let name = program.file_name().expect("a program").to_string_lossy().into_owned().leak();
-            Self { name, lock: Ours::NAME, program }
-        });
-        own.chain(others).collect()
+        let mut builds: Vec<_> =
+            locks.iter().map(|lock| Self { name: lock, lock, program: this_program() }).collect();
+        for program in std::env::var_os("OTHER_BUILDS").iter().flat_map(std::env::split_paths) {
+            let file = program.file_name().expect("a program").to_string_lossy();
+            for lock in locks.iter().filter(|lock| lock.starts_with(Ours::NAME)) {
+                builds.push(Self {
+                    name: lock.replace(Ours::NAME, &file).leak(),
+                    lock,
+                    program: program.clone(),
+                });
+            }
+        }
+        builds
     }
 
     /// Starts a `worker` for this lock and the Redis at `url`, as an argument of `command`.

@@ -7,6 +7,7 @@ use redis::aio::{ConnectionManager, ConnectionManagerConfig, MultiplexedConnecti
 use redis::io::tcp::TcpSettings;
 use redis::{IntoConnectionInfo, Script, ScriptInvocation};
 use tokio::time::sleep;
+use tower_redis_lock::bb8_redis::{RedisConnectionManager, bb8};
 use tower_redis_lock::{LockGuard, LockKey, LockSettings, Locker, RedisStore};
 use uuid::Uuid;
 
@@ -38,6 +39,14 @@ pub(crate) struct Ours(pub(crate) Locker);
 
 impl Ours {
     pub(crate) const WITHOUT_QUEUE: &str = "ours, without the queue";
+    pub(crate) const POOL: &str = "ours, from a pool";
+
+    pub(crate) fn pooled(url: &str) -> RedisStore {
+        let info = url.into_connection_info().expect("a valid URL");
+        let manager =
+            RedisConnectionManager::new(info.set_tcp_settings(TcpSettings::default().set_nodelay(true)));
+        RedisStore::from_pool(bb8::Pool::builder().build_unchecked(manager.expect("a valid URL")))
+    }
 
     pub(crate) async fn new(server: &Server) -> Self {
         Self::at(&server.url()).await

@@ -7,6 +7,7 @@
 //! | `arrivals` | the requests of that section |
 //! | `crowd` | the cost of a turn while many instances wait |
 //! | `busy` | busy keys while CPU time is short |
+//! | `starvation` | refusals while clients in a loop keep one key busy |
 //! | `several_keys` | calls with several keys, free or busy |
 //! | `single_flight` | callers that wait for a cache fill |
 
@@ -15,5 +16,6 @@ pub(crate) mod instances;
 pub(crate) mod arrivals;
 pub(crate) mod crowd;
 pub(crate) mod busy;
+pub(crate) mod starvation;
 pub(crate) mod several_keys;
 pub(crate) mod single_flight;

@@ -10,13 +10,10 @@ use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
 use metrics_exporter_prometheus::PrometheusBuilder;
-use redis::IntoConnectionInfo;
-use redis::io::tcp::TcpSettings;
 use tokio::net::TcpListener;
 use tokio::sync::Mutex;
-use tower_redis_lock::bb8_redis::{RedisConnectionManager, bb8};
 use tower_redis_lock::telemetry::prometheus::upkeep;
-use tower_redis_lock::{LockLayer, Locker, RedisStore, ReleaseMode, RouteKey};
+use tower_redis_lock::{LockLayer, Locker, ReleaseMode, RouteKey};
 
 use crate::contenders::builds::Build;
 use crate::contenders::peers::{Handwritten, Ours, Peer, Rslock};
@@ -31,7 +28,6 @@ const NO_LOCK: &str = "none";
 pub(crate) const WITHOUT_DELAY: &str = "hand-written, TCP_NODELAY";
 pub(crate) const BACKGROUND: &str = "ours, Background";
 /// With `TCP_NODELAY`, as the lock that it is compared with.
-const POOL: &str = "ours, from a pool";
 
 /// The delay that stands for the way to Redis on another machine.
 const ONE_WAY: Duration = Duration::from_micros(500);
@@ -96,12 +92,8 @@ pub(crate) async fn serve(url: &str, variant: &str) {
         }
         Rslock::NAME => app.route_layer(from_fn_with_state(Rslock::at(url), lock_with_rslock)),
         _ => {
-            let locker = if variant == POOL {
-                let info = url.into_connection_info().expect("a valid URL");
-                let info = info.set_tcp_settings(TcpSettings::default().set_nodelay(true));
-                let pool = bb8::Pool::builder()
-                    .build_unchecked(RedisConnectionManager::new(info).expect("a valid URL"));
-                Locker::new(RedisStore::from_pool(pool), "ours:").expect("a locker")
+            let locker = if variant == Ours::POOL {
+                Locker::new(Ours::pooled(url), "ours:").expect("a locker")
             } else {
                 Ours::at(url).await.0
             };
@@ -150,7 +142,7 @@ impl Service {
 pub(crate) async fn measure(server: &Server, plan: &Plan, report: &mut Report) {
     for (kind, scheme, port) in server.kinds() {
         let is_plain = scheme == "redis";
-        let locks = &[NO_LOCK, WITHOUT_DELAY, Ours::NAME, BACKGROUND, POOL, Rslock::NAME]
+        let locks = &[NO_LOCK, WITHOUT_DELAY, Ours::NAME, BACKGROUND, Ours::POOL, Rslock::NAME]
             [..if is_plain { 6 } else { 4 }];
         let loads = &LOADS[..if is_plain { 5 } else { 4 }];
         compare(

@@ -1,113 +1,96 @@
-//! How long a busy service needs to serve all requests again, after a short stall of Redis.
+//! Whether a busy service comes back after a short stall of Redis, and how soon.
+//!
+//! A service collapses only near its capacity, which differs between machines. So each load first searches
+//! for the highest rate that this crate serves without a stall.
 
-use std::num::NonZeroU8;
+use std::ops::Range;
 use std::time::Duration;
 
-use axum::Router;
-use axum::extract::{Path, Request, State};
-use axum::http::StatusCode;
-use axum::middleware::{Next, from_fn_with_state};
-use axum::response::{IntoResponse, Response};
-use axum::routing::post;
 use futures_util::future::{join, join_all};
-use tokio::net::TcpSocket;
 use tokio::time::{Instant, sleep};
-use tower_redis_lock::{LockLayer, Locker, RedisStore, RouteKey};
 
 use crate::contenders::builds::Build;
-use crate::contenders::peers::{Handwritten, Ours, Peer, Rslock, poll_pause};
-use crate::contenders::reconnecting;
-use crate::harness::fixed_rate;
+use crate::contenders::peers::{Handwritten, Ours, Peer};
+use crate::harness::fixed_rate::{self, Answer};
 use crate::harness::plan::Plan;
-use crate::harness::processes::{Child, answer_each};
+use crate::harness::processes::Child;
 use crate::harness::report::Report;
 use crate::harness::rounds::{Contender, interleave, quantile};
 use crate::servers::server::Server;
 
 const INSTANCES: usize = 4;
-const WORK: Duration = Duration::from_millis(5);
-const MAX_WAIT: Duration = Duration::from_secs(1);
-const PLACES: NonZeroU8 = NonZeroU8::new(50).unwrap();
+const KEYS: u32 = 999;
 const BEFORE_STALL: Duration = Duration::from_secs(1);
-const AFTER_STALL: Duration = Duration::from_secs(7);
+const STALL: Duration = Duration::from_millis(800);
+/// The last second of the load, counted from the end of the stall.
+const LATER: Range<Duration> = Duration::from_secs(4)..Duration::from_secs(5);
 /// A request counts as served if it gets 200 within this time.
 const SERVED_WITHIN: Duration = Duration::from_millis(300);
-/// A service has recovered only if it serves all requests for at least this long.
-const STABLE_FOR: Duration = Duration::from_secs(1);
+/// A rate is steady if this share of its requests is served, for [`STEADY_FOR`].
+const STEADY_SHARE: f64 = 0.995;
+const STEADY_FOR: Duration = Duration::from_secs(3);
+/// Five runs find the highest of this many rates.
+const RATES: i32 = 31;
 
-#[derive(Clone, Copy)]
-enum Keys {
-    Free,
-    /// This many keys take turns.
-    Repeated(u32),
-    /// This many semaphores take turns.
-    Semaphores(u32),
-}
-
-struct Case {
+struct Load {
     name: &'static str,
-    keys: Keys,
-    rate: u32,
-    stall: Duration,
+    route: &'static str,
+    scheme: &'static str,
+    /// The rate is that of the first one.
+    locks: &'static [&'static str],
 }
 
-const SHORT: Duration = Duration::from_millis(800);
-const CASES: [Case; 5] = [
-    Case { name: "free keys", keys: Keys::Free, rate: 6_000, stall: SHORT },
-    Case { name: "199 keys", keys: Keys::Repeated(199), rate: 4_000, stall: SHORT },
-    Case { name: "199 keys", keys: Keys::Repeated(199), rate: 6_000, stall: SHORT },
-    Case { name: "999 keys", keys: Keys::Repeated(999), rate: 6_000, stall: SHORT },
-    Case { name: "199 semaphores", keys: Keys::Semaphores(199), rate: 2_000, stall: Duration::from_secs(3) },
+const ONE_KEY: Load = Load { name: "one key", route: "lock", scheme: "redis", locks: &[Ours::NAME] };
+const LOADS: [Load; 5] = [
+    Load { locks: &[Ours::NAME, Ours::WITHOUT_QUEUE, Handwritten::NAME], ..ONE_KEY },
+    Load { name: "semaphore", route: "semaphore", ..ONE_KEY },
+    Load { name: "two keys", route: "two", ..ONE_KEY },
+    Load { name: "pool", locks: &[Ours::POOL], ..ONE_KEY },
+    Load { name: "TLS", scheme: "rediss", ..ONE_KEY },
 ];
 
-impl Keys {
-    fn path(self, lock: &str, number: u32) -> String {
-        match self {
-            Self::Free => format!("/lock/{number}"),
-            Self::Repeated(keys) => format!("/lock/{}", number % keys),
-            Self::Semaphores(keys) if lock.starts_with(Ours::NAME) => format!("/semaphore/{}", number % keys),
-            // The other locks have no semaphore, so each request waits for a random place.
-            Self::Semaphores(keys) => format!("/lock/{}-{}", number % keys, fastrand::u8(..PLACES.get())),
-        }
-    }
-}
-
 struct Sample {
-    /// Seconds from the end of the stall to the last request that was not served. Infinite if the
-    /// service has not recovered.
+    /// The share of the requests in [`LATER`] that was served.
+    served_later: f64,
+    /// Seconds from the end of the stall to the last request that was not served. Infinite if that was in
+    /// [`LATER`].
     recovery: f64,
     /// The requests that did not get 200.
     failed: f64,
 }
 
 pub(crate) async fn measure(plan: &Plan, report: &mut Report) {
-    let (locks, mut rows) =
-        (Build::all(&[Ours::NAME, Ours::WITHOUT_QUEUE, Handwritten::NAME, Rslock::NAME]), Vec::new());
-    for case in &CASES {
-        let mut contenders: Vec<_> =
-            locks.iter().map(|lock| Contender::new(lock.name, move || run(case, lock))).collect();
-        interleave(&mut contenders, plan.samples(3)).await;
-        for contender in &contenders {
-            let seconds = |share| match quantile(contender.each(|sample| sample.recovery), share) {
-                f64::INFINITY => "not recovered".to_owned(),
-                seconds => format!("{seconds:.1}"),
-            };
-            rows.push(vec![
-                case.name.to_owned(),
-                case.rate.to_string(),
-                format!("{:.1}", case.stall.as_secs_f64()),
-                contender.name.to_owned(),
-                seconds(0.5),
-                seconds(1.0),
-                format!("{:.0}", contender.median(|sample| sample.failed)),
-            ]);
+    let mut rows = Vec::new();
+    for load in LOADS.iter().filter(|load| plan.includes_part("recovery", load.name)) {
+        let locks = Build::all(load.locks);
+        let highest = highest_rate(load, &locks[0]).await;
+        for percent in [70, 90] {
+            let rate = highest * percent / 100;
+            let mut contenders: Vec<_> =
+                locks.iter().map(|lock| Contender::new(lock.name, move || stall(load, lock, rate))).collect();
+            interleave(&mut contenders, plan.samples(5)).await;
+            for contender in &contenders {
+                let seconds = |share| match quantile(contender.each(|sample| sample.recovery), share) {
+                    f64::INFINITY => format!("over {}", LATER.start.as_secs()),
+                    seconds => format!("{seconds:.1}"),
+                };
+                rows.push(vec![
+                    load.name.to_owned(),
+                    format!("{rate} ({percent} %)"),
+                    contender.name.to_owned(),
+                    format!("{:.0}", quantile(contender.each(|sample| sample.served_later), 0.0) * 100.0),
+                    seconds(0.5),
+                    seconds(1.0),
+                    format!("{:.0}", contender.median(|sample| sample.failed)),
+                ]);
+            }
         }
     }
     let head = [
         "load",
         "requests per second",
-        "stall, s",
         "lock",
+        "served 4 s later, worst round, %",
         "all served again, s",
         "worst round, s",
         "failed requests",
@@ -115,86 +98,68 @@ pub(crate) async fn measure(plan: &Plan, report: &mut Report) {
     report.table("recovery", head.map(str::to_owned).into(), rows);
 }
 
-async fn run(case: &Case, build: &Build) -> Sample {
-    let server = Server::start().await;
-    let url = server.url();
-    let mut instances = join_all((0..INSTANCES).map(|_| build.start(&["env"], "recovering", &url))).await;
-    let ports = join_all(instances.iter_mut().map(Child::ask)).await;
-    let ports: Vec<_> = ports.into_iter().map(|[port]| port as u16).collect();
+/// Searches rates that are 8 % apart, from 3,000 to 30,000 a second.
+async fn highest_rate(load: &Load, lock: &Build) -> u32 {
+    let rate = |step| (30.0 * 1.08_f64.powi(step)).round() as u32 * 100;
+    let (mut served, mut failed) = (-1, RATES);
+    while failed - served > 1 {
+        let step = i32::midpoint(served, failed);
+        let service = Service::start(load, lock).await;
+        let answers = service.send(load, rate(step), STEADY_FOR).await;
+        if served_share(answers.iter()) >= STEADY_SHARE { served = step } else { failed = step }
+    }
+    rate(served)
+}
 
-    let span = BEFORE_STALL + case.stall + AFTER_STALL;
-    let load = fixed_rate::send(&ports, case.rate, span, |number| case.keys.path(build.lock, number));
+async fn stall(load: &Load, lock: &Build, rate: u32) -> Sample {
+    let service = Service::start(load, lock).await;
     let stall = async {
         sleep(BEFORE_STALL).await;
-        server.pause();
-        sleep(case.stall).await;
-        server.resume();
+        service.redis.pause();
+        sleep(STALL).await;
+        service.redis.resume();
         Instant::now()
     };
-    let (answers, resumed) = join(load, stall).await;
-    let unserved = answers.iter().filter(|answer| !answer.is_ok || answer.took >= SERVED_WITHIN);
+    let (answers, resumed) = join(service.send(load, rate, BEFORE_STALL + STALL + LATER.end), stall).await;
+    let after_stall = |answer: &Answer| answer.sent.saturating_duration_since(resumed);
     let recovery =
-        unserved.map(|answer| answer.sent.saturating_duration_since(resumed)).max().unwrap_or_default();
+        answers.iter().filter(|answer| !is_served(answer)).map(after_stall).max().unwrap_or_default();
     Sample {
-        recovery: if recovery + STABLE_FOR > AFTER_STALL { f64::INFINITY } else { recovery.as_secs_f64() },
+        served_later: served_share(answers.iter().filter(|answer| LATER.contains(&after_stall(answer)))),
+        recovery: if recovery < LATER.start { recovery.as_secs_f64() } else { f64::INFINITY },
         failed: answers.iter().filter(|answer| !answer.is_ok).count() as f64,
     }
 }
 
-/// Waits for each reply of Redis. The middleware in `reconnecting` gives up after 0.5 s, so a stall
-/// would leave its keys locked for a TTL, and hide the effect of the load.
-async fn lock_by_hand(
-    State(locks): State<Handwritten>,
-    Path(name): Path<String>,
-    request: Request,
-    next: Next,
-) -> Response {
-    let (key, end) = (locks.key(&name), Instant::now() + MAX_WAIT);
-    let token = loop {
-        match locks.try_acquire(&key).await {
-            Some(token) => break token,
-            None if Instant::now() >= end => return StatusCode::CONFLICT.into_response(),
-            None => sleep(poll_pause()).await,
-        }
-    };
-    let response = next.run(request).await;
-    locks.release(&key, &token).await;
-    response
+fn is_served(answer: &Answer) -> bool {
+    answer.is_ok && answer.took < SERVED_WITHIN
 }
 
-/// One instance of the service. Prints its port on request.
-pub(crate) async fn serve(url: &str, lock: &str) {
-    let handler = post(async || sleep(WORK).await);
-    let route = "/lock/{name}";
-    let app = match lock {
-        Ours::NAME | Ours::WITHOUT_QUEUE => {
-            let store = RedisStore::new(url).expect("a valid URL");
-            let store = if lock == Ours::WITHOUT_QUEUE { store.without_queue() } else { store };
-            let locker = Locker::new(store, "ours:").expect("a locker");
-            let layer = LockLayer::new(
-                locker,
-                RouteKey::new("{name}").expect("valid").typed::<String>("name").expect("valid"),
-            );
-            Router::new()
-                .route(route, handler.clone().route_layer(layer.clone()))
-                .route("/semaphore/{name}", handler.route_layer(layer.at_most(PLACES)))
-        }
-        Rslock::NAME => Router::new().route(
-            route,
-            handler.route_layer(from_fn_with_state(Rslock::at(url), reconnecting::lock_with_rslock)),
-        ),
-        _ => Router::new().route(
-            route,
-            handler.route_layer(from_fn_with_state(Handwritten::without_delay(url).await, lock_by_hand)),
-        ),
-    };
-    let socket = TcpSocket::new_v4().expect("a socket");
-    socket.bind(([127, 0, 0, 1], 0).into()).expect("a free port");
-    // A client whose connection does not fit into the backlog tries again only after a second.
-    let listener = socket.listen(4096).expect("the socket listens");
-    let port = listener.local_addr().expect("an address").port();
-    tokio::select! {
-        served = axum::serve(listener, app) => served.expect("the server runs"),
-        () = answer_each(async || [f64::from(port)]) => {}
+fn served_share<'a>(answers: impl Iterator<Item = &'a Answer> + Clone) -> f64 {
+    answers.clone().filter(|answer| is_served(answer)).count() as f64 / answers.count() as f64
+}
+
+struct Service {
+    _instances: Vec<Child>,
+    ports: Vec<u16>,
+    redis: Server,
+}
+
+impl Service {
+    async fn start(load: &Load, lock: &Build) -> Self {
+        let redis = Server::start().await;
+        let (.., port) = redis.kinds().into_iter().find(|kind| kind.1 == load.scheme).expect("a scheme");
+        let url = format!("{}://127.0.0.1:{port}/", load.scheme);
+        let mut instances = join_all((0..INSTANCES).map(|_| lock.start(&["env"], "recovering", &url))).await;
+        let ports = join_all(instances.iter_mut().map(Child::ask)).await;
+        let ports = ports.into_iter().map(|[port]| port as u16).collect();
+        let service = Self { _instances: instances, ports, redis };
+        // On a new server, each instance delays its first work by 0.5 s. Under load, that is a stall too.
+        service.send(load, 100, Duration::from_millis(40)).await;
+        service
+    }
+
+    async fn send(&self, load: &Load, rate: u32, span: Duration) -> Vec<Answer> {
+        fixed_rate::send(&self.ports, rate, span, |number| format!("/{}/{}", load.route, number % KEYS)).await
     }
 }

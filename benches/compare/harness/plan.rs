@@ -28,7 +28,15 @@ impl Plan {
     }
 
     pub(crate) fn includes(&self, section: &str) -> bool {
-        self.sections.is_empty() || self.sections.iter().any(|chosen| chosen == section)
+        self.sections.is_empty()
+            || self.sections.iter().any(|chosen| chosen.split(':').next() == Some(section))
+    }
+
+    /// A word such as `recovery:two_keys` selects one load of a section.
+    pub(crate) fn includes_part(&self, section: &str, load: &str) -> bool {
+        let part = format!("{section}:{}", load.replace(' ', "_"));
+        self.sections.is_empty()
+            || self.sections.iter().any(|chosen| [section, &part].contains(&chosen.as_str()))
     }
 
     /// `full` rounds, or three in a quick run.
