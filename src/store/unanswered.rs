@@ -21,12 +21,18 @@ pub struct Unanswered {
     /// The value of [`answered_by`](Self::answered_by), or [`Moment::NEVER`] until the first reply
     /// arrives.
     answered_by: AtomicU64,
+    /// The value of [`waits_until`](Self::waits_until).
+    waits_until: AtomicU64,
 }
 
 impl Unanswered {
     /// An empty list.
     pub const fn new() -> Self {
-        Self { connections: Mutex::new(None), answered_by: AtomicU64::new(Moment::NEVER.0) }
+        Self {
+            connections: Mutex::new(None),
+            answered_by: AtomicU64::new(Moment::NEVER.0),
+            waits_until: AtomicU64::new(Moment::ORIGIN.0),
+        }
     }
 
     /// Adds a connection that may still deliver an attempt.
@@ -55,7 +61,7 @@ impl Unanswered {
     #[must_use]
     pub fn take(&self) -> Self {
         let connections = Mutex::new(self.connections.lock().take());
-        Self { connections, answered_by: self.answered_by.load(Ordering::Relaxed).into() }
+        Self { connections, answered_by: self.answered_by.load(Ordering::Relaxed).into(), ..Self::new() }
     }
 
     /// Whether Redis replied to any attempt of this acquisition. The caller may never have seen the
@@ -70,6 +76,16 @@ impl Unanswered {
     /// new, possibly because of a failover. Returns `None` if no attempt has had a reply.
     pub(crate) fn answered_by(&self) -> Option<Moment> {
         Some(Moment(self.answered_by.load(Ordering::Relaxed))).filter(|moment| *moment != Moment::NEVER)
+    }
+
+    /// Until when an attempt may wait beyond its timeout, because its connection keeps answering. The start of
+    /// the clock if no attempt has done so.
+    pub(crate) fn waits_until(&self) -> Moment {
+        Moment(self.waits_until.load(Ordering::Relaxed))
+    }
+
+    pub(crate) fn note_longer_wait(&self, until: Moment) {
+        self.waits_until.store(until.0, Ordering::Relaxed);
     }
 
     fn len(&self) -> usize {

@@ -73,6 +73,10 @@ impl LockSettingsBuilder {
     }
 
     /// Timeout of one store command: 1 ms to TTL / 3. Default 500 ms, or TTL / 3 if that is less.
+    ///
+    /// **With Redis, an acquire attempt or a release can take up to 0.9 s longer,** as long as its connection
+    /// keeps answering earlier commands. This applies wherever these pages count in `command_timeout`s. Such a
+    /// command is only behind a backlog, so it is not resent, and its timeout counts as no outage.
     pub fn command_timeout(mut self, timeout: Duration) -> Self {
         self.settings.command_timeout = Some(timeout);
         self.has_own_timeout = true;

@@ -87,11 +87,10 @@ async fn release_after_attempt(
     let Some(link) = sent.link.upgrade() else { return ended.await };
     let answered = async {
         let mut reply = pin!(Arc::clone(&link).request(release, limit));
-        let replies = link.replies();
         let reply = tokio::select! {
             biased;
             reply = &mut reply => reply,
-            () = until_silent(&replies, SILENT_AFTER + link.round_trip() * 2) => {
+            () = until_silent(|| Some(link.replies()), SILENT_AFTER + link.round_trip() * 2) => {
                 // Mark the connection as unresponsive, so that the next command reconnects. A
                 // request that times out normally does this. But if callers always cancel their
                 // requests before the timeout, only this cleanup notices the dead connection.

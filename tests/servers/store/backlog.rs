@@ -17,7 +17,7 @@ use test_support::running::Running;
 use test_support::service::{post, proceeding, send};
 use tokio::sync::Semaphore;
 use tokio::task::{spawn_blocking, yield_now};
-use tokio::time::{advance, pause, resume, sleep};
+use tokio::time::{advance, pause, resume, sleep, timeout};
 use tower_redis_lock::bb8_redis::{RedisConnectionManager, bb8};
 use tower_redis_lock::store::custom::{Acquire, Attempt, Owned, Renewal, Unanswered};
 use tower_redis_lock::store::{LockStore, OwnerToken, StoreError, StoreErrorKind};
@@ -35,6 +35,27 @@ enum Transport {
 }
 
 const TRANSPORTS: [Transport; 2] = [Transport::Own, Transport::Pool];
+
+/// Until this is dropped, only the test moves the clock.
+struct Paused {
+    _ends_the_task: mpsc::Sender<()>,
+}
+
+impl Paused {
+    fn start() -> Self {
+        // While a blocking task runs, tokio does not move a paused clock by itself.
+        let (_ends_the_task, ended) = mpsc::channel();
+        spawn_blocking(move || ended.recv());
+        pause();
+        Self { _ends_the_task }
+    }
+}
+
+impl Drop for Paused {
+    fn drop(&mut self) {
+        resume();
+    }
+}
 
 /// A store whose connection gets a reply only for a permit.
 struct Rationed {
@@ -80,10 +101,16 @@ impl Rationed {
         steps: usize,
         command: impl Future<Output = T> + Send + 'static,
     ) -> Running<T> {
-        // While a blocking task runs, tokio does not move a paused clock by itself.
-        let (_running, ended) = mpsc::channel::<()>();
-        spawn_blocking(move || ended.recv());
-        pause();
+        let _paused = Paused::start();
+        self.behind_while_paused(ahead, steps, command).await
+    }
+
+    async fn behind_while_paused<T: Send + 'static>(
+        &self,
+        ahead: usize,
+        steps: usize,
+        command: impl Future<Output = T> + Send + 'static,
+    ) -> Running<T> {
         let key = key("ahead");
         let mut reads: Vec<_> = (0..ahead).map(|_| Box::pin(self.store.holder(&key, LIMIT * 9))).collect();
         assert!(reads.iter_mut().all(|read| read.now_or_never().is_none()));
@@ -99,7 +126,6 @@ impl Rationed {
             yield_now().await; // fires the timers
             yield_now().await; // polls their tasks
         }
-        resume();
         command
     }
 
@@ -138,6 +164,36 @@ async fn command_behind_arriving_replies_is_sent_once() {
 }
 
 #[tokio::test]
+async fn attempt_behind_arriving_replies_waits_beyond_its_timeout() {
+    for transport in TRANSPORTS {
+        let (rationed, paused) = (Rationed::start(transport).await, Paused::start());
+        let acquired = rationed.behind_while_paused(20, 20, rationed.acquire()).await;
+        advance(ms(400)).await;
+        rationed.replies.add_permits(100);
+        assert_eq!(acquired.end().await.unwrap(), Acquire::Acquired);
+        drop(paused);
+        assert_eq!(rationed.sent("SET", "last").await, 1, "{transport:?}");
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
+async fn call_that_waits_beyond_its_timeout_and_is_then_polled_half_a_second_late_is_not_revoked() {
+    let rationed = Rationed::start(Transport::Own).await;
+    let _trickling = rationed.trickle_late_replies().await;
+    let (locker, key) =
+        (builder_on(rationed.store.clone(), "", LockSettings::builder()).build().unwrap(), key("last"));
+    let mut call = Box::pin(locker.acquire_unsupervised(&key));
+    timeout(secs(1), &mut call).await.unwrap_err();
+    sleep(ms(800)).await;
+    rationed.replies.add_permits(10_000);
+    sleep(ms(100)).await;
+    let _guard = call.await.unwrap();
+    rationed.monitor.catch_up(&rationed.redis).await;
+    assert_eq!(rationed.monitor.commands_on("DEL", "last"), []);
+}
+
+#[tokio::test]
 async fn command_on_a_silent_connection_is_sent_twice() {
     for transport in TRANSPORTS {
         let rationed = Rationed::start(transport).await;
@@ -151,7 +207,7 @@ async fn command_on_a_silent_connection_is_sent_twice() {
 async fn command_is_resent_if_its_connection_goes_silent_late_in_its_wait() {
     for transport in TRANSPORTS {
         let rationed = Rationed::start(transport).await;
-        let acquired = rationed.behind(12, 14, rationed.acquire()).await;
+        let acquired = rationed.behind(12, 18, rationed.acquire()).await;
         assert_eq!(acquired.end().await.unwrap(), Acquire::Acquired);
         assert_eq!(rationed.sent("SET", "last").await, 2, "{transport:?}");
     }
@@ -166,8 +222,8 @@ async fn renewal_behind_the_replies_of_an_old_master_finds_the_new_one() {
         rationed.proxy.repoint(new.addr());
         let renew = async move { store.renew(Owned::new(&key("held"), &token, LIMIT), LIMIT).await };
         let renewal = rationed.behind(13, 12, renew).await;
-        // Without the exemption, the old master's silence would cause a resend only after another 10 s.
-        let renewal = within("the resend", secs(6), renewal.end()).await;
+        // Without the exemption, the old master's silence would cause a resend only after another 30 s.
+        let renewal = within("the resend", secs(20), renewal.end()).await;
         assert_eq!(renewal.unwrap(), Renewal::Missing, "{transport:?}");
     }
 }

@@ -6,7 +6,8 @@
 //!
 //! **If an unfinished acquire call misses an expected poll by `POLL_TOLERANCE` (1 s), all its locks
 //! are released.** A poll is expected every `STEP_EVERY` while the call is waiting, and within
-//! one `command_timeout` after it sends a command. With the defaults, a lock is thus released 1.5 s
+//! one `command_timeout` after it sends a command. If the store waits longer behind arriving replies, that
+//! wait is added. With the defaults, a lock is thus released 1.5 s
 //! after the last poll, or 1 s after a handover. If polling resumes, the call keeps its position
 //! among the waiters, reacquires its locks with new tokens, and may be polled later than before.
 //! `AcquireOptions::restart` allows three such restarts.

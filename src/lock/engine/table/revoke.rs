@@ -163,11 +163,13 @@ impl Table {
             // still to be visited.
             for index in (0..queue.claims.len()).rev() {
                 let claim = &queue.claims[index];
-                let Some(wait) = &claim.wait else { continue };
+                let (Some(wait), Some(unpolled_from)) = (&claim.wait, claim.unpolled_from()) else {
+                    continue;
+                };
                 let options = wait.options;
-                if now < wait.unpolled_from {
+                if now < unpolled_from {
                     if claim.phase != Phase::Waiting {
-                        next = next.min(wait.unpolled_from);
+                        next = next.min(unpolled_from);
                     }
                     continue;
                 }

@@ -264,7 +264,18 @@ impl ClaimState {
 
     /// Whether the request is still acquiring the lock, and its future is still being polled.
     pub(super) fn is_polled(&self, now: Moment) -> bool {
-        self.wait.as_ref().is_some_and(|wait| now < wait.unpolled_from)
+        self.unpolled_from().is_some_and(|from| now < from)
+    }
+
+    /// [`WaitState::unpolled_from`], or a later time if the store waits longer for the reply to an attempt.
+    pub(super) fn unpolled_from(&self) -> Option<Moment> {
+        let (wait, waits_until) = (self.wait.as_ref()?, self.token_state.unanswered.waits_until());
+        let waits_longer = self.phase == Phase::Attempting && waits_until != Moment::ORIGIN;
+        Some(if waits_longer {
+            wait.unpolled_from.max(waits_until + POLL_TOLERANCE)
+        } else {
+            wait.unpolled_from
+        })
     }
 
     /// Whether the request is still acquiring the lock, but its future is no longer polled.

@@ -26,18 +26,22 @@ pub(crate) async fn answers(link: &Link, limit: Duration) -> bool {
     answer.is_ok_and(|answer| answer.inspect(|_| link.answered(sent)).is_ok())
 }
 
-/// Returns when the connection of `replies` has answered nothing for one whole `period`.
+/// Returns when a connection has answered nothing for one whole `period`. `replies` takes a snapshot of that
+/// connection. If it returns `None`, this only waits for one period.
 ///
 /// **A connection that keeps answering is not silent,** however long one command waits. Redis answers in
 /// order, so that command is only behind a backlog. Resending it, or replacing the connection, would add
 /// to the backlog, and a busy service would never recover from a short stall.
-pub(crate) async fn until_silent(replies: &ReplySnapshot, period: Duration) {
+pub(crate) async fn until_silent(replies: impl Fn() -> Option<ReplySnapshot>, mut period: Duration) {
+    let mut latest = replies();
     loop {
-        let before = replies.again();
         sleep(period).await;
-        if before.lasts() {
+        let before = std::mem::replace(&mut latest, replies());
+        if before.is_none_or(|before| before.lasts()) {
             return;
         }
+        // Thousands of commands can wait behind one backlog, and each of their timers adds to it.
+        period = period.saturating_mul(3);
     }
 }
 

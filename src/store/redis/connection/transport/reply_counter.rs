@@ -33,11 +33,6 @@ impl ReplyCount {
 }
 
 impl ReplySnapshot {
-    /// A new snapshot of the same connection.
-    pub(crate) fn again(&self) -> Self {
-        self.count.snapshot()
-    }
-
     /// Creates a snapshot of `count`. `began_at` is the number of replies received so far.
     pub(crate) fn new(count: &ReplyCount, began_at: u64) -> Self {
         Self { count: count.clone(), began_at }
