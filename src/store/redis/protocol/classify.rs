@@ -173,6 +173,10 @@ fn kind_in_text(error: &RedisError) -> StoreErrorKind {
     if mentions(error, &["out of memory"]) {
         return StoreErrorKind::OutOfMemory;
     }
+    // A node of a Dragonfly cluster says this after its restart.
+    if mentions(error, &["cluster is not yet configured"]) {
+        return StoreErrorKind::ClusterDown;
+    }
     // All of these are failed logins. Redis says "without any password configured" if the URL
     // contains a password and the server has none.
     if mentions(error, &["without any password configured", "invalid password", "authenticat", "expired"]) {
@@ -312,6 +316,7 @@ mod tests {
         );
         check("MISCONF Redis is configured to save RDB snapshots", StoreErrorKind::NoReplicas);
         check("CLUSTERDOWN The cluster is down", StoreErrorKind::ClusterDown);
+        check("ERR Cluster is not yet configured", StoreErrorKind::ClusterDown); // Dragonfly
         check("TRYAGAIN Multiple keys request during rehashing of slot", StoreErrorKind::ClusterDown);
         check(
             "ERR Error running script (call to f_1): @user_script:2: -OOM command",

@@ -37,6 +37,10 @@ impl Info {
         })
     }
 
+    fn is_in_cluster(&self) -> bool {
+        self.field("cluster_enabled") == Some("1")
+    }
+
     /// The value of a field, unless that is missing or empty.
     pub(super) fn field(&self, name: &str) -> Option<&str> {
         let value = self.0.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))?;
@@ -80,7 +84,7 @@ pub(super) async fn read_all(router: &Router, granted: &LockKey, limit: Duration
     let mut keys = vec![granted.clone()];
     if router.cluster().is_none() {
         let answers = read(router, &keys, limit).await;
-        if !answers.iter().flatten().any(|info| info.field("cluster_enabled") == Some("1")) {
+        if !answers.iter().flatten().any(Info::is_in_cluster) {
             return answers;
         }
         // The URL names a cluster node, or a proxy in front of one. Only the node redirects the keys
@@ -122,7 +126,7 @@ async fn ask(server: &Connector, limit: Duration) -> Answer {
             Ok(reply) => {
                 let info = Info::of(reply.value);
                 if let Some(uptime) = info.field("uptime_in_seconds").and_then(|uptime| uptime.parse().ok()) {
-                    server.server().note_uptime(uptime);
+                    server.server().note_uptime(uptime, info.is_in_cluster());
                 }
                 return Ok(info);
             }

@@ -15,9 +15,12 @@ use tokio::time::Instant;
 use tower_redis_lock::telemetry::names::STORE_DELAYED;
 
 #[tokio::test]
-async fn first_work_waits_for_half_a_second_after_info_only_if_the_uptime_is_at_most_1_s() {
+async fn first_work_waits_for_half_a_second_after_info_only_if_the_uptime_is_at_most_1_s_or_3_s_in_a_cluster()
+{
     let redis = RedisServer::start().await;
-    for (uptime, waits) in [("0", true), ("1", true), ("2", false), ("10", false), ("", false)] {
+    let alone = [("0", true), ("1", true), ("2\r\ncluster_enabled:0", false), ("10", false), ("", false)];
+    let in_a_cluster = [("3\r\ncluster_enabled:1", true), ("4\r\ncluster_enabled:1", false)];
+    for (uptime, waits) in alone.into_iter().chain(in_a_cluster) {
         for checks_first in [false, true] {
             let (logged, recorded) = (Logged::start(), Recorded::start());
             let asked = Arc::new(Mutex::new(None));

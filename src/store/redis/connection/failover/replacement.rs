@@ -49,6 +49,8 @@ const START_DELAY: Duration = Duration::from_millis(500);
 /// Up to this `uptime_in_seconds`, a server may have started less than [`START_DELAY`] ago. Redis
 /// subtracts two times in whole seconds, so it can report 1 just after its start.
 const UPTIME_AFTER_RESTART: i64 = 1;
+/// A cluster's master refuses locks for this many seconds after its start, so holders find their losses later.
+const CLUSTER_WARM_UP: i64 = 2;
 /// How many IP addresses are remembered for one host name. A load balancer rotates through several
 /// addresses, and that must not be mistaken for a move to another server.
 const MAX_ADDRESSES: usize = 16;
@@ -301,8 +303,8 @@ impl Server {
 
     /// Delays new work if the server has just started, because another process may still be running
     /// under a lock of its predecessor. This logs no warning, because a first start looks the same.
-    pub(crate) fn note_uptime(&self, seconds: i64) {
-        if seconds <= UPTIME_AFTER_RESTART {
+    pub(crate) fn note_uptime(&self, seconds: i64, is_in_cluster: bool) {
+        if seconds <= UPTIME_AFTER_RESTART + if is_in_cluster { CLUSTER_WARM_UP } else { 0 } {
             let until = Clock::system().now() + START_DELAY;
             self.signals.work_starts_at.fetch_max(until.0, Ordering::AcqRel);
         }

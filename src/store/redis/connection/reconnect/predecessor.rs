@@ -23,6 +23,7 @@ pub(crate) struct Predecessor {
     /// The id that the server had given the old connection, set only if the server closed it. If
     /// the new connection does not have a higher id, the server restarted.
     closed_id: Option<i64>,
+    was_closed: bool,
 }
 
 impl Predecessor {
@@ -37,7 +38,7 @@ impl Predecessor {
             // Remember the id, but do not start waiting for replies on a closed connection. The
             // server may have closed the connection for being idle, just before we sent a command.
             // That is not a restart, so it should not delay new work.
-            self.closed_id = link.connection_id;
+            (self.closed_id, self.was_closed) = (link.connection_id, true);
             // A connection that was closed while in use suggests a restart. Record that now instead
             // of in `compare`: while a restart is suspected, `Node::keep_open` retries a failed
             // connect without its usual pause, so holders notice lost locks sooner.
@@ -58,9 +59,11 @@ impl Predecessor {
     /// The store suspects so if the old connection still has not answered, or if the new connection
     /// id is no higher than the old one.
     ///
+    /// Returns whether the old connection was closed or silent, which is possible without a suspicion.
+    ///
     /// Call this before sending any command on `successor`. Otherwise work under a new lock could
     /// start before the holders of lost locks have stopped.
-    pub(crate) fn compare(self, successor: &Link) {
+    pub(crate) fn compare(self, successor: &Link) -> bool {
         // Ignore an old id of 0. Envoy gives every connection that id, so each reconnect would look
         // like a restart.
         let ids = self.closed_id.zip(successor.connection_id).filter(|(old, _)| *old > 0);
@@ -69,8 +72,9 @@ impl Predecessor {
         } else if ids.is_some_and(|(old, new)| new <= old) {
             FailoverSign::LowerId
         } else {
-            return;
+            return self.was_closed;
         };
         successor.server.suspect(self.noted_at.unwrap_or(successor.opened_at), evidence);
+        true
     }
 }
