@@ -191,13 +191,12 @@ mod tests {
         check(&order.hashed(), &[("order", b"042")], Ok(Some(key.as_bytes())));
     }
 
-    /// Browsers send each cookie as a header of its own over HTTP/2.
+    /// Another cookie, such as a counter of visits, would give one session several keys.
     #[test]
-    fn cookies_in_one_header_or_in_several_give_one_key() {
-        let cookies = text("cookie");
-        let key = LockKey::hashed("a=1; b=2").expect("valid");
-        for headers in [&[("cookie", &b"a=1; b=2"[..])][..], &[("cookie", b"a=1"), ("cookie", b"b=2")]] {
-            check(&cookies, headers, Ok(Some(key.as_bytes())));
+    fn cookie_header_is_refused_in_any_letter_case_with_the_cure() {
+        for name in ["cookie", "Cookie", "COOKIE"] {
+            let error = HeaderKey::new(name, "session:{id}").expect_err(name).to_string();
+            assert!(error.contains("key function") && error.contains("session"), "{error}");
         }
     }
 
