@@ -30,6 +30,11 @@ impl Holding<'_> {
         self.any(|hold| !hold.is_only_a_limit())
     }
 
+    /// Whether the work around the call has such a lock.
+    pub(super) fn is_in_ordinary_lock(self) -> bool {
+        Self { earlier_keys: None, ..self }.has_ordinary_lock()
+    }
+
     /// Returns each lock once: those of the work from the outermost on, and then those of the call.
     pub(super) fn locks(self) -> Vec<Arc<Hold>> {
         let mut locks = current_work::locks();

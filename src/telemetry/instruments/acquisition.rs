@@ -1,6 +1,5 @@
 //! The metrics and the span of one acquisition.
 
-use std::fmt::Debug;
 use std::time::Duration;
 
 use tracing::Span;
@@ -14,7 +13,7 @@ use crate::key::LockKey;
 use crate::telemetry::log::throttle::contain_panic;
 use crate::telemetry::names::*;
 use crate::telemetry::recorder::series_key::{counter, histogram};
-use crate::telemetry::{AcquisitionOutcome, Details, Event, LockMetrics, WakeCause};
+use crate::telemetry::{AcquisitionOutcome, Details, Event, HeldMeanwhile, LockMetrics, WakeCause};
 
 /// A guard that records a lock acquisition's metrics on drop. The outcome defaults to `Cancelled`.
 pub(crate) struct AcquisitionMetrics<'a> {
@@ -87,7 +86,7 @@ impl<'a> AcquisitionMetrics<'a> {
         key: &LockKey,
         error: &AcquireError,
         is_own: bool,
-        holding: Option<&dyn Debug>,
+        holding: Option<HeldMeanwhile<'_>>,
     ) {
         self.outcome = AcquisitionOutcome::of(error);
         let log = self.metrics.log();

@@ -30,15 +30,26 @@ pub(crate) struct LockLog {
     throttles: Vec<Throttle>,
     /// The same for lines that have the field `holding`. A deadlock also makes ordinary requests fail,
     /// whose lines would otherwise suppress the one that explains it.
+    throttles_of_holding: Vec<Throttle>,
+    /// The same for those of them that [can be a deadlock](HeldMeanwhile::is_nested). The refusals of calls for
+    /// several keys, and those under a permit, are routine and would suppress that line too.
     throttles_of_nested: Vec<Throttle>,
+}
+
+/// The locks that a caller held while it waited for another one.
+#[derive(Clone, Copy)]
+pub(crate) struct HeldMeanwhile<'a> {
+    pub(crate) names: &'a dyn fmt::Debug,
+    /// Whether one of them is an ordinary lock of the enclosing work. The keys of one call are sorted, so they
+    /// cannot deadlock with each other.
+    pub(crate) is_nested: bool,
 }
 
 /// A log line's structured fields. Fields set to `None` are omitted.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Details<'a> {
     pub(crate) key: Option<&'a LockKey>,
-    /// The locks that the caller held while it waited for `key`.
-    pub(crate) holding: Option<&'a dyn fmt::Debug>,
+    pub(crate) holding: Option<HeldMeanwhile<'a>>,
     /// When a scheduled run was due, which try this is, and how long that try has been running.
     pub(crate) tick: Option<WallTime>,
     pub(crate) try_number: Option<u32>,
@@ -80,7 +91,13 @@ impl LockLog {
     pub(crate) fn new(lock: &'static str, keys: KeyDisplay, clock: &Clock) -> Self {
         let throttle = |row: &Row| Throttle::new(row.rate.lines(), row.rate.period(), clock);
         let throttles = || EVENTS.iter().map(throttle).collect();
-        Self { lock, keys, throttles: throttles(), throttles_of_nested: throttles() }
+        Self {
+            lock,
+            keys,
+            throttles: throttles(),
+            throttles_of_holding: throttles(),
+            throttles_of_nested: throttles(),
+        }
     }
 
     pub(crate) fn key<'a>(&self, key: &'a LockKey) -> DebugValue<ShownKey<'a>> {
@@ -115,7 +132,11 @@ impl LockLog {
 
     #[cold]
     pub(crate) fn write(&self, event: Event, details: Details<'_>) {
-        let throttles = if details.holding.is_some() { &self.throttles_of_nested } else { &self.throttles };
+        let throttles = match details.holding {
+            Some(HeldMeanwhile { is_nested: true, .. }) => &self.throttles_of_nested,
+            Some(_) => &self.throttles_of_holding,
+            None => &self.throttles,
+        };
         self.write_with(&throttles[event as usize], event, details);
     }
 
@@ -150,7 +171,7 @@ impl LockLog {
                 tracing::$level!(
                     lock = self.lock,
                     key = details.key.map(|key| self.key(key)),
-                    holding = details.holding.map(debug),
+                    holding = details.holding.map(|held| debug(held.names)),
                     tick = details.tick.map(|tick| display(date(tick))),
                     "try" = details.try_number,
                     duration = details.duration.map(debug),

@@ -110,3 +110,17 @@ async fn deadlock_of_two_nested_calls_logs_one_line_with_both_keys() {
     assert_eq!(tokio::join!(nest(ms(10), "lot", "bidder"), nest(ms(600), "bidder", "lot")), (false, true));
     check_only_line_has(&log.lines_with("lock not acquired"), r#"key="bidder" holding=["lot"] "#);
 }
+
+#[tokio::test(start_paused = true)]
+async fn refused_call_or_refusal_under_a_permit_does_not_suppress_the_line_of_a_deadlock() {
+    let lines = refusals(async |locker, _| {
+        let (x, permit) = ([key("x")], key("exports").at_most(2.try_into().unwrap()));
+        for _ in 0..2 {
+            refused(&locker, &[key("a"), key("x")]).await;
+            locker.with_lock_scoped(&permit, |_| refused(&locker, &x)).await.unwrap();
+            locker.with_lock_scoped(&key("lot"), |_| refused(&locker, &x)).await.unwrap();
+        }
+    });
+    let lines = lines.await;
+    assert!(matches!(&lines[..], [_, deadlock] if deadlock.contains(r#"holding=["lot"]"#)), "{lines:#?}");
+}

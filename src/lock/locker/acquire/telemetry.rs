@@ -8,6 +8,7 @@ use crate::error::AcquireError;
 use crate::key::LockKey;
 use crate::lock::engine::{Claim, IfHeld, KnownHolder, LockContext, WaitReason};
 use crate::lock::work::{Hold, current_work};
+use crate::telemetry::HeldMeanwhile;
 
 /// How many of its caller's locks the log line of a refusal names. A call can hold thousands.
 const MOST_NAMED: usize = 4;
@@ -85,7 +86,8 @@ impl Acquisition<'_> {
         }
         let is_own = matches!(&error, AcquireError::Contended(holder) if holder.token().is_some_and(current_work::has_token));
         let names = fmt::from_fn(|f| write_names(&self.holding.locks(), f));
-        self.metrics.failed(key, &error, is_own, self.holding.has_any_lock().then_some(&names));
+        let held = HeldMeanwhile { names: &names, is_nested: self.holding.is_in_ordinary_lock() };
+        self.metrics.failed(key, &error, is_own, self.holding.has_any_lock().then_some(held));
         if self.options.if_held == IfHeld::Skip && matches!(error, AcquireError::Contended(_)) {
             self.metrics.skipped();
         }
