@@ -19,6 +19,7 @@ pub struct ServerMonitor {
     /// all held locks". A notification with the same value means "retry one failed renewal".
     pub(super) changes: watch::Receiver<u64>,
     pub(super) seen: u64,
+    pub(super) is_queue_off: bool,
 }
 
 /// Which held locks the engine must renew immediately to verify that they still exist in the store.
@@ -38,6 +39,12 @@ pub(super) trait Monitored: Debug + Send + Sync {
 }
 
 impl ServerMonitor {
+    /// Whether the store is one [without the queue](crate::RedisStore::without_queue). The monitor carries this,
+    /// because each store that wraps a `RedisStore` forwards it.
+    pub(crate) fn is_queue_off(&self) -> bool {
+        self.is_queue_off
+    }
+
     /// The remaining start delay: how long new work has to wait after a restart or failover, so
     /// that earlier holders can notice that their locks are lost. Usually zero.
     pub(crate) fn start_delay(&self) -> Duration {

@@ -6,7 +6,11 @@
 //! reacquired before other processes notice. After 0.5 s of continuous use, this process therefore
 //! releases the lock and backs off long enough for another client to acquire it. Clients outside
 //! the queue cannot be detected, so this *fairness pause* happens even if none is waiting.
+//!
+//! In a store without the queue, the pause is the only chance of other processes, and their waiters only poll.
+//! **The pause then outlasts the poll of a waiter that is being overtaken.**
 
+use std::ops::Range;
 use std::time::Duration;
 
 use crate::clock::Moment;
@@ -19,6 +23,15 @@ const MAX_ROUND_TRIP: Duration = Duration::from_millis(250);
 /// An allowance for timer and scheduling latency when another process reacts to a release. A
 /// fairness pause lasts this long plus two round trips.
 const RIVAL_REACTION_TIME: Duration = Duration::from_millis(5);
+/// The polling interval of a waiter that is being overtaken in a store without the queue. A faster poll would cost
+/// more commands, and a slower one would need a longer pause, in which the key is idle.
+pub(crate) const POLL_WHEN_OVERTAKEN: Range<Duration> = Duration::from_millis(8)..Duration::from_millis(22);
+/// Replaces [`RIVAL_REACTION_TIME`] without the queue: the longest such poll, and an allowance for its timer.
+const POLLING_RIVAL_REACTION_TIME: Duration =
+    POLL_WHEN_OVERTAKEN.end.saturating_add(Duration::from_millis(3));
+/// Without the queue, a process that had to wait for a key keeps it only for this long. Other processes evidently
+/// want the key too, and with a few of them, turns of 0.5 s each would outlast the default `max_wait`.
+const STREAK_AFTER_WAIT: Duration = Duration::from_millis(50);
 /// How long after acquiring a lock a process prefers its own waiters, even if other processes have
 /// waited longer. Passing the lock to another process takes two round trips, which would dominate
 /// short critical sections.
@@ -38,6 +51,8 @@ const SLOTS: usize = 256;
 pub(crate) struct StreakLimit {
     pub(crate) holds: u32,
     pub(crate) time: Duration,
+    /// Whether the waiters of other processes only poll.
+    pub(crate) is_queue_off: bool,
 }
 
 impl StreakLimit {
@@ -78,6 +93,10 @@ pub(super) struct Fairness {
     /// reacquires the lock earlier, it counts as having used the lock continuously.
     chance_until: Moment,
     pause_until: Moment,
+    /// Whether the store has refused this process before or during the current series.
+    had_to_wait: bool,
+    /// A copy of [`StreakLimit::is_queue_off`], from the latest release.
+    is_queue_off: bool,
 }
 
 impl Fairness {
@@ -89,12 +108,14 @@ impl Fairness {
 
     /// Records an acquisition by this process. Resets the count of consecutive acquisitions if the
     /// lock was free long enough for another process to take it.
-    pub(super) fn acquired(&mut self, sent: Moment, answered: Moment) {
+    pub(super) fn acquired(&mut self, sent: Moment, answered: Moment, was_refused: bool) {
         if sent >= self.chance_until {
             self.began = None;
             self.holds = 0;
             self.round_trip = u32::MAX;
+            self.had_to_wait = false;
         }
+        self.had_to_wait |= was_refused;
         self.began.get_or_insert(sent);
         self.measured(answered.since(sent));
     }
@@ -109,8 +130,14 @@ impl Fairness {
             self.since = now;
         }
         self.holds = self.holds.saturating_add(1);
+        self.is_queue_off = limit.is_queue_off;
         self.chance_until = now + self.round_trip() + self.pause();
-        let pauses = uses_all_places && (self.holds > limit.holds || now.since(self.since) >= limit.time);
+        let time = if self.is_queue_off && self.had_to_wait {
+            STREAK_AFTER_WAIT.min(limit.time)
+        } else {
+            limit.time
+        };
+        let pauses = uses_all_places && (self.holds > limit.holds || now.since(self.since) >= time);
         if pauses {
             self.holds = 0;
             self.pause_until = self.chance_until;
@@ -151,9 +178,10 @@ impl Fairness {
     }
 
     /// The length of a fairness pause: long enough for another process to receive the release
-    /// notification, read the key, and send an acquire attempt.
+    /// notification, read the key, and send an acquire attempt. Without the queue, long enough for its next poll.
     fn pause(&self) -> Duration {
-        self.round_trip() * 2 + RIVAL_REACTION_TIME
+        self.round_trip() * 2
+            + if self.is_queue_off { POLLING_RIVAL_REACTION_TIME } else { RIVAL_REACTION_TIME }
     }
 }
 
@@ -197,7 +225,8 @@ impl Recent {
 mod tests {
     use super::*;
 
-    const LIMIT: StreakLimit = StreakLimit { holds: u32::MAX, time: Duration::from_millis(500) };
+    const LIMIT: StreakLimit =
+        StreakLimit { holds: u32::MAX, time: Duration::from_millis(500), is_queue_off: false };
 
     fn answer(millis: u64) -> ReleaseAnswer {
         ReleaseAnswer { round_trip: Duration::from_millis(millis), was_passed_on: false }
@@ -214,7 +243,7 @@ mod tests {
         while now < at(3000) {
             let mut fairness = recent.get(7);
             now = now.max(fairness.pause_until());
-            fairness.acquired(now, now);
+            fairness.acquired(now, now, false);
             now = now + Duration::from_millis(1);
             let is_due = fairness.releasing(now, LIMIT, true);
             fairness.released(now, answer(0), is_due);
@@ -232,10 +261,28 @@ mod tests {
     }
 
     #[test]
+    fn only_a_process_without_the_queue_that_had_to_wait_pauses_after_50_ms() {
+        for (is_queue_off, was_refused, streak, pause) in
+            [(false, false, 500, 5), (false, true, 500, 5), (true, false, 500, 25), (true, true, 50, 25)]
+        {
+            let (mut fairness, limit) = (Fairness::default(), StreakLimit { is_queue_off, ..LIMIT });
+            let mut until_pause = |start: u64, was_refused| {
+                (start..).find_map(|now| {
+                    fairness.acquired(at(now), at(now), was_refused && now == start);
+                    fairness.releasing(at(now), limit, true).then(|| (now - start, fairness.pause_until()))
+                })
+            };
+            assert_eq!(until_pause(1, was_refused), Some((streak, at(1 + streak + pause))));
+            // No other process took the key in that pause.
+            assert_eq!(until_pause(1 + streak + pause, false).map(|(streak, _)| streak), Some(500));
+        }
+    }
+
+    #[test]
     fn key_locked_once_does_not_evict_the_fairness_state_of_a_busy_key() {
         let lock_once = |recent: &mut Recent, now| {
             let mut other = Fairness::default();
-            other.acquired(now, now);
+            other.acquired(now, now, false);
             other.releasing(now, LIMIT, true);
             recent.remember(7 + SLOTS as u64, other, now);
         };
@@ -246,7 +293,7 @@ mod tests {
     fn fairness_pause_is_twice_the_fastest_round_trip_plus_5_ms_and_at_most_505_ms() {
         for (attempt, release, pause) in [(4, 300, 13), (90, 4, 13), (5000, 5000, 505)] {
             let mut fairness = Fairness::default();
-            fairness.acquired(at(0), at(attempt));
+            fairness.acquired(at(0), at(attempt), false);
             fairness.released(at(20_000), answer(release), true);
             assert_eq!(fairness.pause_until(), at(20_000 + pause));
         }

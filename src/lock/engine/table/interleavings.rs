@@ -119,7 +119,7 @@ impl Model {
 }
 
 fn check(requests: usize) {
-    let table = Table::new(StreakLimit { holds: u32::MAX, time: Duration::MAX });
+    let table = Table::new(StreakLimit { holds: u32::MAX, time: Duration::MAX, is_queue_off: false });
     let model = Arc::new(Model { table, store: Mutex::new(None), holds: Mutex::new(0) });
     let threads: Vec<_> = (0..requests)
         .map(|_| {

@@ -83,7 +83,7 @@ use tokio::sync::Notify;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use self::fairness::Recent;
-pub(crate) use self::fairness::{ReleaseAnswer, StreakLimit};
+pub(crate) use self::fairness::{POLL_WHEN_OVERTAKEN, ReleaseAnswer, StreakLimit};
 pub(crate) use self::handover::{Handover, Recipient};
 use self::key::{KnownHash, TableKey};
 use self::key_queue::KeyQueue;
@@ -274,8 +274,9 @@ impl Table {
             if queue.claims[index].token_state.is_leftover() {
                 return false;
             }
+            let was_refused = queue.claims[index].wait.as_ref().is_some_and(|wait| wait.refusals > 0);
             queue.hold(index, place, holder, wakeups, update);
-            queue.fairness.acquired(grant.sent, grant.answered);
+            queue.fairness.acquired(grant.sent, grant.answered, was_refused);
             true
         };
         self.update(id, grant.answered, hold).unwrap_or(false)

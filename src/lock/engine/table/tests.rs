@@ -15,7 +15,7 @@ struct Rig(Table);
 
 impl Rig {
     fn new() -> Self {
-        Self(Table::new(StreakLimit { holds: u32::MAX, time: SECOND }))
+        Self(Table::new(StreakLimit { holds: u32::MAX, time: SECOND, is_queue_off: false }))
     }
 
     fn enter_at(&self, name: &str, max_wait: Duration, max_waiters: usize, now: Moment) -> (ClaimId, Step) {

@@ -121,7 +121,9 @@ impl Acquisition<'_> {
         let give_up_at = self.options.retry_until(&error, now);
         let is_spent = settings.tuning().max_attempts.is_some_and(|most| self.attempts >= most);
         let backoff = || settings.backoff(claim.token().seed());
-        let retry = self.retry.get_or_insert_with(|| Box::new(RetryState::new(backoff(), sent, give_up_at)));
+        let retry = self.retry.get_or_insert_with(|| {
+            Box::new(RetryState::new(backoff(), self.options.arrived, sent, give_up_at))
+        });
         retry.refused(&error, settings.ttl(), sent, give_up_at);
         engine.table.refused(&claim.id, Refusal { error, is_last: is_spent || now >= give_up_at }, now)
     }

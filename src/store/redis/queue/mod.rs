@@ -118,6 +118,10 @@ impl Queue {
         Self { is_off: true, ..Self::default() }
     }
 
+    pub(super) fn is_off(&self) -> bool {
+        self.is_off
+    }
+
     /// Whether the user wants the queue, and Redis accepts its scripts as far as the store knows.
     fn is_used(&self) -> bool {
         let until = self.avoided_until.load(Ordering::Relaxed);

@@ -115,7 +115,12 @@ impl LockStore for RedisStore {
 
     fn server_monitor(&self) -> Option<ServerMonitor> {
         let changes = self.router.connector().replacements().subscribe();
-        Some(ServerMonitor { server: Arc::new(self.router.clone()), changes, seen: 0 })
+        Some(ServerMonitor {
+            server: Arc::new(self.router.clone()),
+            changes,
+            seen: 0,
+            is_queue_off: self.queue.is_off(),
+        })
     }
 
     fn reconnects(&self) -> u64 {

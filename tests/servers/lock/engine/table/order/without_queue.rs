@@ -137,6 +137,41 @@ async fn holder_still_notices_a_deleted_key_long_before_its_renewal() {
     assert_eq!(within("the loss", secs(30), guard.held().lost()).await, LostReason::Deleted);
 }
 
+/// The busy instance would overtake the quiet one for 0.5 s at a time. Each further time means that the quiet
+/// one's polls have missed a pause.
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
+async fn quiet_instance_is_served_within_1_s_beside_two_clients_in_a_loop_on_another() {
+    let redis = RedisServer::start_aged().await;
+    let permit = key("permit").at_most(NonZeroU8::MIN);
+    let refusals =
+        join_all([(key("short"), 20), (key("long"), 150), (permit, 20)].map(async |(key, work)| {
+            let instance =
+                || builder_on(store(&redis.url()), "p:", ttl_and_wait(secs(30), secs(1))).build().unwrap();
+            let (busy, quiet) = (instance(), instance());
+            let turn = async |locker: &Locker| locker.with_lock(&key, |_| sleep(ms(work))).await.is_ok();
+            let in_a_loop = async || {
+                loop {
+                    turn(&busy).await;
+                }
+            };
+            let requests = async {
+                let mut refused = 0;
+                for _ in 0..12 {
+                    sleep(ms(250)).await;
+                    refused += u32::from(!turn(&quiet).await);
+                }
+                refused
+            };
+            tokio::select! {
+                refused = requests => refused,
+                _ = join_all([in_a_loop(), in_a_loop()]) => unreachable!(),
+            }
+        }));
+    let refusals = refusals.await;
+    assert!(refusals.iter().sum::<u32>() <= 3, "{refusals:?} of 12 each");
+}
+
 /// A store with a queue logs its suspension under this load.
 #[tokio::test]
 async fn waiters_for_100_keys_log_no_suspension_and_are_all_served_after_a_stall_and_slow_replies() {
