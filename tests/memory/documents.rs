@@ -16,6 +16,7 @@ const COPIES: &[(&str, &str, &str)] = &[
     ("guide/hyper_and_tonic.md", "from_boxed", "tests/servers/guide/recipes/hyper_upload.rs"),
     ("guide/hyper_and_tonic.md", "io::Error::other", "tests/servers/guide/recipes/hyper_upload.rs"),
     ("guide/hyper_and_tonic.md", "fn book_all", "examples/grpc/src/batch.rs"),
+    ("guide/hyper_and_tonic.md", "locker.with_locks(&[key]", "examples/grpc/tests/response_streams.rs"),
     ("guide/hyper_and_tonic.md", "fn ship", "examples/grpc/tests/guide/in_handler.rs"),
     ("guide/jobs.md", "croner = ", "Cargo.toml"),
     ("guide/jobs.md", "jiff = ", "Cargo.toml"),

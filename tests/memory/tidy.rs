@@ -34,6 +34,7 @@ const ONLY_IN: [(&[&str], &[&str]); 14] = [
             "lock/work/hold/expiry.rs",
             "lock/work/hold/idle_runtime.rs",
             "lock/work/mod.rs",
+            "lock/work/stream.rs",
             "http/body/discard.rs",
             "http/body/read_ahead.rs",
             "log.rs",

@@ -50,7 +50,7 @@ fn harmless(rows: Rows) -> Response<Rows> {
     response
 }
 
-test_support::recipe!("guide/layers.md", "fn until_shutdown");
+test_support::recipe!("guide/streams.md", "fn until_shutdown");
 
 /// Returns the address, and the future of a server whose every call goes to `method`, behind the layer.
 fn server<F>(

@@ -1,4 +1,4 @@
-//! "WebSockets" in `guide/layers.md`. The recipe runs in a second process, which gets SIGTERM.
+//! "WebSockets" in `guide/streams.md`. The recipe runs in a second process, which gets SIGTERM.
 
 use std::env;
 use std::process::Command;
@@ -18,7 +18,7 @@ use tokio_tungstenite::tungstenite::{Message as Frame, protocol::frame::coding::
 use tokio_tungstenite::{WebSocketStream, client_async};
 use tower_redis_lock::{redis, telemetry::names::WAITING};
 
-test_support::recipe!("guide/layers.md", "fn serve_bids");
+test_support::recipe!("guide/streams.md", "fn serve_bids");
 
 /// Only the second process has this variable. Its Redis stores the locks, and stands for the database.
 const URL: &str = "AUCTION_REDIS_URL";

@@ -73,8 +73,13 @@ application_after_cargo_add() { # NAME PAGE FIRST_CRATE
 }
 
 websockets() {
-  application_after_cargo_add websockets guide/layers.md axum
-  build_as_library guide/layers.md 'fn serve_bids'
+  application_after_cargo_add websockets guide/streams.md axum
+  build_as_library guide/streams.md 'fn serve_bids'
+}
+
+chat() {
+  application_after_cargo_add chat guide/streams.md futures-util
+  test_page guide/streams.md
 }
 
 export_with_an_id() {
@@ -123,6 +128,7 @@ step_pages() {
   key_from_a_uuid
   stack_of_layers
   websockets
+  chat
   export_with_an_id
   tests_of_a_user
   uploads_in_hyper

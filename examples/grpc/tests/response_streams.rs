@@ -10,11 +10,11 @@ mod batch;
 use accounts::accounts_client::AccountsClient;
 use accounts::accounts_server::{Accounts, AccountsServer};
 use accounts::{BatchRequest, DebitReply, DebitRequest, Entry, ExportRequest, ImportRow, TransferRequest};
+use batch::book_all;
 use test_support::doubles::gate::Gate;
 use test_support::eventually::{secs, within};
 use test_support::lockers::{redis_locker, ttl_and_wait};
 use test_support::redis_server::RedisServer;
-use tokio::sync::mpsc::unbounded_channel;
 use tonic::service::LayerExt;
 use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
@@ -57,16 +57,10 @@ impl Accounts for Bank {
         let (bank, locks) = (self.clone(), call.extensions().get().cloned());
         let amounts = call.into_inner().amounts;
         if let Some(locks) = locks {
-            return Ok(batch::book_all(bank, locks, 7, amounts));
+            return Ok(book_all(bank, locks, 7, amounts));
         }
-        let (locker, key, (sender, replies)) = (&self.locker, lock_key!("account")?, unbounded_channel());
-        let work = async move {
-            for amount in amounts {
-                let _ = sender.send(DebitReply { balance: bank.book(7, amount).await? });
-            }
-            Ok(())
-        };
-        Ok(batch::respond(replies, locker.spawn_with_lock(&key, |_held| work).await?))
+        let (locker, key, account) = (&self.locker, lock_key!("account")?, 7);
+        Ok(locker.with_locks(&[key], async move |locks| book_all(bank, locks, account, amounts)).await?)
     }
 
     async fn debit(&self, _: Request<DebitRequest>) -> Result<Response<DebitReply>, Status> {
@@ -141,7 +135,7 @@ impl Batch {
 }
 
 #[tokio::test]
-async fn stream_ends_with_internal_after_a_lost_lock_max_hold_a_drain_or_a_panic() {
+async fn stream_ends_with_internal_after_a_lost_lock_max_hold_or_a_drain_and_is_reset_after_a_panic() {
     let mut ends = Vec::new();
     for lock in [Lock::Layer, Lock::InHandler] {
         for cut in ["restart of Redis", "max_hold", "drain", "panic"] {
@@ -156,7 +150,8 @@ async fn stream_ends_with_internal_after_a_lost_lock_max_hold_a_drain_or_a_panic
             ends.push((lock, cut, batch.end().await));
         }
     }
-    assert!(ends.iter().all(|(.., end)| *end == (0, Code::Internal)), "{ends:?}");
+    let code_after = |cut| if cut == "panic" { Code::Cancelled } else { Code::Internal };
+    assert!(ends.iter().all(|(_, cut, end)| *end == (0, code_after(*cut))), "{ends:?}");
 }
 
 #[tokio::test]
@@ -178,4 +173,16 @@ async fn stream_behind_the_layer_that_passes_on_deadline_exceeded_keeps_its_key_
     assert_eq!(batch.end().await, (0, Code::DeadlineExceeded));
     batch.bank.locker.drain(secs(60)).await; // waits for any release
     assert!(batch.redis.get(KEY).await.is_some());
+}
+
+#[tokio::test]
+async fn work_continues_under_its_lock_after_its_client_has_left_and_then_frees_the_key() {
+    for lock in [Lock::Layer, Lock::InHandler] {
+        let Batch { redis, bank, replies } = Batch::start(lock, settings(), WAITS).await;
+        drop(replies);
+        tokio::time::sleep(secs(1)).await; // time for the server to notice
+        assert_eq!(bank.locker.inspect().held().len(), 1, "{lock:?}");
+        bank.gate.open_for(1);
+        redis.until_no_key(KEY, secs(60)).await;
+    }
 }

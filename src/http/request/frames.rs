@@ -8,6 +8,7 @@ use http_body::{Body, Frame, SizeHint};
 use tokio::time::{Sleep, sleep};
 use tower::BoxError;
 
+use super::inner_releases::{self, Release};
 use super::streaming::{Source, TIME_TO_END};
 use crate::http::NextFrame;
 use crate::lock::Work;
@@ -27,14 +28,33 @@ pub(super) struct Frames<B> {
     /// The timer for [`TIME_TO_END`]. It starts if the body has yielded its last byte, but does not
     /// end immediately.
     time_to_end: Option<Pin<Box<Sleep>>>,
+    /// Whether the body gets that time. A task that feeds the body needs it too, so this does not change when the
+    /// body turns out to be harmless.
+    gets_time_to_end: bool,
+    trusts_locked_stream: bool,
+    /// Whether the body has polled a `LockedStream`, and therefore counts as writing nothing.
+    pub(super) is_fed_by_task: bool,
+    /// The releases that inner layers have passed on, and that have not finished.
+    pub(super) inner_releases: Option<Release>,
     /// Frames that were read and not returned yet.
     pub(super) ahead: [Option<Result<Frame<Bytes>, BoxError>>; 2],
 }
 
 impl<B: Body<Data = Bytes, Error: Into<BoxError>>> Frames<B> {
-    pub(super) fn new(inner: Work<Source<B>>, size: SizeHint) -> Self {
-        let unread = inner.get().and_then(|source| source.unread);
-        Self { inner: Some(inner), size, unread, time_to_end: None, ahead: [None, None] }
+    pub(super) fn new(inner: Work<Source<B>>, size: SizeHint, trusts_locked_stream: bool) -> Self {
+        // A stream that only the handler has polled says nothing about its response.
+        inner.scope().take_harmless_stream();
+        Self {
+            unread: inner.get().and_then(|source| source.unread),
+            gets_time_to_end: inner.may_write(),
+            inner: Some(inner),
+            size,
+            time_to_end: None,
+            trusts_locked_stream,
+            is_fed_by_task: false,
+            inner_releases: None,
+            ahead: [None, None],
+        }
     }
 
     /// Buffers up to `frames` frames in `ahead`, and returns whether the response is complete.
@@ -51,7 +71,14 @@ impl<B: Body<Data = Bytes, Error: Into<BoxError>>> Frames<B> {
                 continue;
             }
             let mut is_last = inner.get().is_some_and(Source::is_past_last_byte);
-            match inner.enter(|source| source.poll_frame(cx)).unwrap_or(Poll::Ready(None)) {
+            let polled = inner_releases::collect(&mut self.inner_releases, || {
+                inner.enter(|source| source.poll_frame(cx))
+            });
+            if self.trusts_locked_stream && !self.is_fed_by_task && inner.scope().take_harmless_stream() {
+                self.is_fed_by_task = true;
+                inner.declare_harmless();
+            }
+            match polled.unwrap_or(Poll::Ready(None)) {
                 Poll::Ready(Some(Ok(frame))) => {
                     self.unread = inner.get().and_then(|source| source.unread);
                     // Nothing follows trailers, so servers end the response with them.
@@ -63,7 +90,7 @@ impl<B: Body<Data = Bytes, Error: Into<BoxError>>> Frames<B> {
                     is_last = true;
                     *slot = end.map(|frame| frame.map_err(Into::into));
                 }
-                Poll::Pending if is_last && inner.may_write() => {
+                Poll::Pending if is_last && self.gets_time_to_end => {
                     let limit = self.time_to_end.get_or_insert_with(|| Box::pin(sleep(TIME_TO_END)));
                     if limit.as_mut().poll(cx).is_pending() {
                         return false;

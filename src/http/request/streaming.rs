@@ -2,7 +2,8 @@
 //!
 //! The response to a method that is not safe can write, as an import that commits each row does. If its
 //! client leaves, such a stream is cut: polling it again could take items from a queue that no client
-//! receives. Only a body of known length, such as a file, runs to its end.
+//! receives. Only a body of known length, such as a file, runs to its end. A body that passes on the items of
+//! `HeldLocks::stream` writes nothing, and is only dropped.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -33,6 +34,8 @@ pub(super) struct Streaming<B> {
     pub(super) effect: Effect,
     /// Whether a timeout in the trailers leaves the locks to expire.
     pub(super) heeds_timeout: bool,
+    /// Whether the body counts as harmless once it has polled a `LockedStream`.
+    pub(super) trusts_locked_stream: bool,
 }
 
 /// A body, and how far it has been read.
@@ -54,7 +57,7 @@ impl<B: Body<Data = Bytes> + Send + 'static> Streaming<B> {
         length: Option<u64>,
         version: Version,
     ) -> Work<Source<B>> {
-        let Self { body, effect, heeds_timeout } = self;
+        let Self { body, effect, heeds_timeout, .. } = self;
         let ends_with_last_byte = version < Version::HTTP_2;
         let source = Source { body: Box::pin(body), unread: length, ends_with_last_byte, heeds_timeout };
         let kind = if length.is_some() { WorkKind::SizedBody } else { WorkKind::Stream };

@@ -117,7 +117,7 @@ impl Locker {
     }
 
     /// Resolves when [`is_shutting_down`](Self::is_shutting_down) is true. The future borrows nothing, so a
-    /// [stream that only reads](crate::guide::layers#streams-at-a-shutdown) can own it, as in `take_until`.
+    /// [stream that only reads](crate::guide::streams#streams-at-a-shutdown) can own it, as in `take_until`.
     pub fn shutting_down(&self) -> impl Future<Output = ()> + Send + use<> {
         self.context.engine.shutdown.begun.clone().cancelled_owned()
     }

@@ -57,7 +57,7 @@ impl Locker {
     /// A server waits for its response streams, so end those at [`shutting_down`](Self::shutting_down).
     /// axum does not wait for upgraded connections, such as WebSockets, so phase 1 can end while their
     /// messages still wait for locks. Let the server's future
-    /// [wait for its sockets too](crate::guide::layers#websockets).
+    /// [wait for its sockets too](crate::guide::streams#websockets).
     ///
     /// On a route with two lock layers, the client can get HTTP 500 even though the handler
     /// finished just before `limit`.

@@ -149,34 +149,25 @@ impl Locker {
     /// Waits for the lock as [`with_lock`](Self::with_lock) does, starts `work` in a task, and returns
     /// without waiting for it. A handler can thus [answer 409 or 202](crate::guide::jobs#answer-with-202).
     ///
-    /// A handler can also return a stream that `work` feeds. **End that stream with the task's result.** The
-    /// channel closes after a cut or a panic too, so the response would otherwise look complete. The guide has
-    /// [the same form for tonic](crate::guide::hyper_and_tonic#response-streams).
+    /// To stream the work's results to the client, use [`HeldLocks::stream`](crate::HeldLocks::stream) instead:
     ///
     /// ```
     /// use axum::body::Body;
     /// use axum::extract::{Path, State};
-    /// use futures_util::{StreamExt, stream};
-    /// use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
+    /// use tokio::sync::mpsc::UnboundedSender;
     /// use tower::BoxError;
-    /// use tower_redis_lock::{Locker, Rejection, lock_key};
+    /// use tower_redis_lock::{HeldLocks, Locker, Rejection, lock_key};
     ///
     /// async fn import(State(locker): State<Locker>, Path(id): Path<u64>) -> Result<Body, Rejection> {
-    ///     let (sender, mut rows) = unbounded_channel(); // a slow client must not stall the work
-    ///     let task = locker.spawn_with_lock(&lock_key!("account", id)?, |_held| import_rows(id, sender)).await?;
-    ///     let rows = stream::poll_fn(move |cx| rows.poll_recv(cx)).map(Ok);
-    ///     let end = stream::once(async {
-    ///         task.await???; // a panic, a cut, or the work's error
-    ///         Ok::<_, BoxError>("done\n".to_owned())
-    ///     });
-    ///     Ok(Body::from_stream(rows.chain(end)))
+    ///     let start = async move |locks: HeldLocks| locks.stream(|rows| import_rows(id, rows));
+    ///     Ok(Body::from_stream(locker.with_locks(&[lock_key!("account", id)?], start).await?))
     /// }
     ///
     /// // Your code, which ignores the errors of `send`:
-    /// async fn import_rows(_id: u64, _rows: UnboundedSender<String>) -> std::io::Result<()> { Ok(()) }
+    /// async fn import_rows(_id: u64, _rows: UnboundedSender<String>) -> Result<(), BoxError> { Ok(()) }
     /// ```
     ///
-    /// The work is independent of the locks around the caller: it neither keeps them, nor is cut with them.
+    /// Spawned work is independent of the locks around the caller: it neither keeps them, nor is cut with them.
     /// Otherwise, the rules of `with_lock` apply: a lost lock or `max_hold` stops the work, and a
     /// [drain](Self::drain) waits for it. The task has the caller's span, and ends after the release.
     ///

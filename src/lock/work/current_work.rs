@@ -2,6 +2,7 @@
 
 use std::collections::HashSet;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use super::hold::{Cause, Hold};
 use super::scope::{Scope, with_current};
@@ -36,6 +37,13 @@ pub(crate) fn is_being_stopped() -> bool {
 /// Whether the calling code is part of work whose caller has left.
 pub(crate) fn is_detached() -> bool {
     with_current(|scope| scope.with_callers().any(Scope::is_detached))
+}
+
+/// Notes that the running work is polling a stream that writes nothing, because a task does its work. See
+/// [`Scope::take_harmless_stream`].
+#[inline]
+pub(crate) fn note_harmless_stream() {
+    with_current(|scope| scope.has_polled_harmless_stream.store(true, Ordering::Relaxed));
 }
 
 /// Marks the locks of the running work as cut, because its result reports a timeout. The work

@@ -13,8 +13,8 @@ use crate::lock::settings::LockSettings;
 
 /// A held lock, as a handler, a job or the work of [`with_lock`](crate::Locker::with_lock) sees it.
 ///
-/// **The handle that work is given keeps its lock.** If the work moves it, or a clone, into a task, a
-/// thread or a WebSocket, the lock stays held until the last of them is dropped, for at most
+/// **The handle that work is given keeps its lock.** If the work moves it, or a clone, into a task or a
+/// thread, the lock stays held until the last of them is dropped, for at most
 /// [`max_hold`](crate::LockSettingsBuilder::max_hold). The response or the call does not wait for that.
 /// This also applies to the handle in a request's extensions, and to [`HeldLocks`](crate::HeldLocks).
 /// For a handle that keeps nothing, call [`watch`](Self::watch).
@@ -24,6 +24,10 @@ use crate::lock::settings::LockSettings;
 ///
 /// A task with a handle keeps running even if the lock is lost, unless it passes its work to
 /// [`run`](Self::run). [`serve_until`](crate::Locker::serve_until) waits for such a task.
+///
+/// For a task that feeds the response, call [`HeldLocks::stream`](crate::HeldLocks::stream). In a WebSocket,
+/// [lock for each message](crate::guide::streams#websockets). A socket that keeps a handle needs pings and
+/// its own `max_hold`, or a silent client blocks the key, and a healthy one loses its lock after 5 minutes.
 pub struct HeldLock {
     pub(super) lock: Reference,
     /// Whether a clone of this handle gets a counted reference, and so keeps the lock.

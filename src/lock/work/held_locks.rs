@@ -15,7 +15,7 @@ use super::hold::Hold;
 /// it keeps its locks until it and its clones are dropped.
 ///
 /// With nested layers, the slice has only the locks of the innermost layer. The value also keeps those of
-/// the outer layers, and [`run`](Self::run) watches them.
+/// the outer layers, and [`run`](Self::run) and [`stream`](Self::stream) watch them.
 ///
 /// ```
 /// use tower_redis_lock::{HeldLocks, Rejection};

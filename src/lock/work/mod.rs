@@ -19,6 +19,7 @@ mod limit;
 mod rules;
 mod run;
 mod scope;
+mod stream;
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -41,6 +42,7 @@ use self::limit::Grace;
 use self::rules::{Around, IfDropped};
 pub(crate) use self::rules::{Effect, WorkKind};
 pub(crate) use self::scope::Scope;
+pub use self::stream::LockedStream;
 use crate::error::{LockError, LostReason};
 
 /// Builds the future in which detached work runs to its end. Only `Send + 'static` work can move to
@@ -109,11 +111,16 @@ impl<T> Work<T> {
         let rules = kind.rules();
         let effect = if effect == Effect::Harmless { effect } else { rules.effect };
         scope.is_harmless.store(effect == Effect::Harmless, Ordering::Relaxed);
-        let if_dropped = match rules.if_dropped {
-            IfDropped::FinishWrites if effect == Effect::Harmless => IfDropped::Cut(Cause::Dropped),
-            rule => rule,
-        };
+        let if_dropped = rules.if_dropped.with(effect);
         Self { inner: Some(inner), scope, effect, if_dropped, finish: None, loss: None, task: None }
+    }
+
+    /// From now on, stopping this work leaves no mark on its locks.
+    pub(crate) fn declare_harmless(&mut self) {
+        if self.loss.is_some() && self.may_write() {
+            self.scope.all_holds().for_each(|hold| hold.end_write());
+        }
+        (self.effect, self.if_dropped) = (Effect::Harmless, self.if_dropped.with(Effect::Harmless));
     }
 
     /// Lets the work move to a task if its caller leaves and its rules say that it runs to its end.
@@ -286,8 +293,8 @@ impl<F: Future + Unpin + Send + 'static> Work<F> {
         self.or_finish(|work| work.map(drop).boxed())
     }
 
-    /// Runs the work in a new task, for `spawn_with_lock`. The task takes its own references before
-    /// the caller's `locks` are dropped, and ends only after it has released them.
+    /// Runs the work in a new task, for `spawn_with_lock` and `HeldLocks::stream`. The task takes its own
+    /// references before the caller's `locks` are dropped, and ends only after it has released them.
     pub(crate) fn into_task(mut self, locks: Locks) -> JoinHandle<Result<F::Output, LockError>>
     where
         F::Output: Send,

@@ -25,6 +25,8 @@ pub(crate) enum WorkKind {
     Fill,
     /// `spawn_with_lock`. Its task owns it from the start, so only an abort drops it.
     Spawned,
+    /// `HeldLocks::stream`. Its task owns it from the start, and nothing can abort that task.
+    Streamed,
     /// `run_once`, with its `skip_for`.
     Once(Duration),
     ScopedCall,
@@ -53,6 +55,7 @@ impl WorkKind {
             Self::Call             => (Finish,       Some(HOUR),         GraceIfNested, Kept,         MayWrite),
             Self::Fill             => (Finish,       Some(HOUR),         Grace,         OnlyCallers,  Harmless),
             Self::Spawned          => (CUT,          Some(HOUR),         SameLimit,     Ignored,      MayWrite),
+            Self::Streamed         => (CUT,          None,               SameLimit,     Kept,         MayWrite),
             Self::Once(time)       => (Finish,       job(time),          SameLimit,     Kept,         MayWrite),
             Self::ScopedCall       => (CUT,          Some(HOUR),         SameLimit,     Kept,         MayWrite),
             Self::ScopedFill       => (CUT,          Some(HOUR),         SameLimit,     Kept,         Harmless),
@@ -97,6 +100,16 @@ pub(super) enum IfDropped {
     Finish,
     /// Work that may write runs to its end in the same way. Harmless work is dropped.
     FinishWrites,
+}
+
+impl IfDropped {
+    /// The rule for work with this effect.
+    pub(super) fn with(self, effect: Effect) -> Self {
+        match self {
+            Self::FinishWrites if effect == Effect::Harmless => Self::Cut(Cause::Dropped),
+            rule => rule,
+        }
+    }
 }
 
 /// The default limit of work that runs on after its caller has left.

@@ -41,8 +41,8 @@ impl HeldLock {
 
 impl HeldLocks {
     /// Like [`HeldLock::run`], but stops `work` if any of the locks is lost, including those of outer
-    /// layers. Use it for a task that works under the locks of a request, as for
-    /// [a stream that writes](crate::guide::hyper_and_tonic#response-streams).
+    /// layers. Use it for a task that works under the locks of a request. If that task feeds the response,
+    /// call [`stream`](Self::stream) instead.
     ///
     /// # Errors
     ///

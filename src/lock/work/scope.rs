@@ -38,6 +38,8 @@ pub(crate) struct Scope {
     /// is harmless although its handler was not.
     pub(super) is_harmless: AtomicBool,
     pub(super) is_detached: AtomicBool,
+    /// See [`take_harmless_stream`](Self::take_harmless_stream).
+    pub(super) has_polled_harmless_stream: AtomicBool,
     /// Whether this is the scope of a leader whose work has returned.
     has_term_ended: AtomicBool,
     /// The runtime and the span in which the work continues if it is detached. A destructor can run
@@ -69,6 +71,7 @@ impl Scope {
             outer: outer.filter(|_| kind.rules().around != Around::Ignored),
             is_harmless: AtomicBool::new(false),
             is_detached: AtomicBool::new(false),
+            has_polled_harmless_stream: AtomicBool::new(false),
             has_term_ended: AtomicBool::new(false),
             origin: OnceLock::new(),
             cut_by: OnceLock::new(),
@@ -159,10 +162,10 @@ impl Scope {
     pub(super) fn stopped_by(&self) -> Option<Cause> {
         let mut is_detached = false;
         for scope in self.chain() {
-            // A response stream shares the scope of its handler, so a dropped stream marks that
-            // scope as cut. A call that the handler dropped earlier, and that now runs detached, is
-            // no part of the stream. It ignores that cut, and runs to its end.
-            let cut = scope.cut_by.get().filter(|cause| !(is_detached && **cause == Cause::StreamDropped));
+            // A response body shares the scope of its handler, so a dropped body marks that scope
+            // as cut. Detached work that the handler has started, such as a call that it dropped,
+            // is no part of the body. It ignores that cut, and runs to its end.
+            let cut = scope.cut_by.get().filter(|cause| !(is_detached && cause.is_of_response()));
             if let Some(cause) = scope.own_loss().map(|(_, reason)| Cause::Lost(reason)).or(cut.copied()) {
                 return Some(cause);
             }
@@ -181,6 +184,14 @@ impl Scope {
 
     pub(crate) fn is_detached(&self) -> bool {
         self.is_detached.load(Ordering::Relaxed)
+    }
+
+    /// Whether this work has polled a stream that only passes on the items of a task, since the last call.
+    /// Only one task polls a scope's work at a time, so this needs no atomic swap.
+    pub(crate) fn take_harmless_stream(&self) -> bool {
+        let has_polled = self.has_polled_harmless_stream.load(Ordering::Relaxed);
+        self.has_polled_harmless_stream.store(false, Ordering::Relaxed);
+        has_polled
     }
 
     /// Whether the nearest enclosing work that has `hold` writes nothing.

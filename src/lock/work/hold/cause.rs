@@ -27,6 +27,11 @@ impl Cause {
     pub(super) fn spares_limits(self) -> bool {
         matches!(self, Self::TimedOut | Self::StreamDropped)
     }
+
+    /// Whether a response body was cut because its client had left.
+    pub(crate) fn is_of_response(self) -> bool {
+        matches!(self, Self::StreamDropped | Self::SlowBody)
+    }
 }
 
 /// The advice in the log for each cause that an exiting process can produce.
@@ -46,7 +51,7 @@ impl fmt::Display for Cause {
             Self::RuntimeEnded => write!(f, "the runtime ended: {AT_EXIT}"),
             Self::StreamDropped => f.write_str(
                 "a response stream was dropped before its end, as when its client leaves: choose \
-                 OnDisconnect::Stop for a stream that only reads, or that a task feeds",
+                 OnDisconnect::Stop for a stream that only reads, and HeldLocks::stream for one that writes",
             ),
             Self::SlowBody => f.write_str(
                 "a response body did not end within one TTL after its client had left: choose \

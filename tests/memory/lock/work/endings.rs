@@ -18,9 +18,10 @@ use test_support::doubles::{key, locker};
 use test_support::eventually::{ms, secs};
 use test_support::running::Running;
 use test_support::service;
+use tokio::sync::mpsc::UnboundedSender;
 use tokio::time::{sleep, timeout};
 use tower::ServiceExt;
-use tower_redis_lock::{LockLayer, LockSettings, Locker, OnDisconnect};
+use tower_redis_lock::{HeldLocks, LockError, LockLayer, LockSettings, Locker, OnDisconnect};
 
 use super::cut::TTL;
 
@@ -52,6 +53,10 @@ async fn enter(entry: &'static str, locker: Locker, source: Source) {
         "stream with Stop" => request(stream.layer(locks.on_disconnect(OnDisconnect::Stop))).await,
         "with_lock" => drop(locker.with_lock(&k, |_| work).await),
         "with_locks" => drop(locker.with_locks(&[k, key("second")], |_| work).await),
+        "streamed" => {
+            let start = async |locks: HeldLocks| locks.stream(|_: UnboundedSender<()>| work.map(|_| Ok(())));
+            drop(locker.with_locks(&[k], start).await.unwrap().collect::<Vec<Result<_, LockError>>>().await);
+        }
         "with_lock_scoped" => drop(locker.with_lock_scoped(&k, |_| work).await),
         "run_once" => drop(locker.run_once(&k, secs(0), |_| work).await),
         "fill" => drop(locker.single_flight(&k, || async { Ok(None) }, |_| work).await),
@@ -129,6 +134,10 @@ const TABLE: &[(&str, &str, &str, u64, Key, Key)] = &[
     ("with_lock",        "nested", "caller leaves",   30, Expires, Expires),
     ("with_locks",       "alone",  "caller leaves", 3598, Expires, NotKept),
     ("with_locks",       "nested", "caller leaves",   30, Expires, Expires),
+    ("streamed",         "alone",  "caller leaves", 3598, Expires, NotKept),
+    ("streamed",         "nested", "caller leaves", 3598, Expires, Expires),
+    ("streamed",         "nested", "max_hold",         0, Expires, Expires),
+    ("streamed",         "nested", "key is lost",      0, Freed,   Expires),
     ("with_lock_scoped", "nested", "caller leaves",    0, Expires, Expires),
     ("run_once",         "nested", "caller leaves", 3598, Expires, Expires),
     ("fill",             "alone",  "caller leaves",   30, Freed,   NotKept),

@@ -8,5 +8,6 @@ mod handles;
 mod permits;
 mod detached;
 mod spawned;
+mod streamed;
 mod token_of_running_work;
 mod truthful_errors;

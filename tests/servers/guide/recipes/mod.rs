@@ -8,6 +8,7 @@ mod archive;
 mod authorization;
 mod bids;
 mod cache;
+mod chat;
 mod colours;
 mod consumer;
 mod cooldown;

@@ -1,35 +1,37 @@
-//! The streams that a task feeds in axum: the chat in `guide/layers.md`, and the import in the documentation
-//! of `spawn_with_lock`.
+//! The short streams in the documentation of `HeldLocks::stream` and `spawn_with_lock`.
 
 use axum::body::Body;
 use axum::extract::{Path, State};
 use axum::response::{IntoResponse, Sse, sse::Event};
-use axum::{Extension, Router, http::Method, routing::post};
-use futures_util::{StreamExt, stream};
+use axum::{Router, http::Method, routing::post};
 use test_support::eventually::{eventually, secs};
 use test_support::http::{HttpClient, Version};
 use test_support::lockers::{patient_locker, redis_locker, ttl_and_wait};
 use test_support::raw_http::RawRequest;
 use test_support::redis_server::RedisServer;
 use test_support::running::Running;
-use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
+use tokio::sync::mpsc::UnboundedSender;
 use tower::BoxError;
-use tower_redis_lock::{HeldLock, HeldLocks, LockLayer, Locker, OnDisconnect, Rejection, lock_key};
+use tower_redis_lock::{HeldLock, HeldLocks, LockLayer, Locker, Rejection, lock_key};
 
 use super::{End, Server, Work};
 
-test_support::recipe!("guide/layers.md", "fn chat");
+test_support::recipe!("src/lock/work/stream.rs", "fn chat");
 
 test_support::recipe!("src/lock/locker/with_lock.rs", "fn import(");
 
-async fn answer_and_save(_question: String, events: UnboundedSender<Event>) -> std::io::Result<()> {
+async fn answer_and_save(_question: String, events: UnboundedSender<Event>) -> Result<(), BoxError> {
     let _ = events.send(Event::default().data("hello"));
-    Work::run().await
+    Work::run().await?;
+    let _ = events.send(Event::default().data("[DONE]"));
+    Ok(())
 }
 
-async fn import_rows(_id: u64, rows: UnboundedSender<String>) -> std::io::Result<()> {
+async fn import_rows(_id: u64, rows: UnboundedSender<String>) -> Result<(), BoxError> {
     let _ = rows.send("hello\n".to_owned());
-    Work::run().await
+    Work::run().await?;
+    let _ = rows.send("done\n".to_owned());
+    Ok(())
 }
 
 async fn work_without_run(lock: HeldLock) {

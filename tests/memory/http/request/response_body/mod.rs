@@ -1,6 +1,7 @@
 //! Responses with a body: how long the lock is held, and what the client gets.
 
 mod complete;
+mod fed_by_task;
 mod hyper;
 mod loss;
 mod ready_frames;
