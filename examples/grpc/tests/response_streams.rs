@@ -7,14 +7,18 @@ mod accounts;
 #[path = "../src/batch.rs"]
 mod batch;
 
+use std::pin::Pin;
+
 use accounts::accounts_client::AccountsClient;
 use accounts::accounts_server::{Accounts, AccountsServer};
 use accounts::{BatchRequest, DebitReply, DebitRequest, Entry, ExportRequest, ImportRow, TransferRequest};
 use batch::book_all;
 use test_support::doubles::gate::Gate;
-use test_support::eventually::{secs, within};
+use test_support::eventually::{eventually, ms, secs, within};
 use test_support::lockers::{redis_locker, ttl_and_wait};
+use test_support::proxy::Proxy;
 use test_support::redis_server::RedisServer;
+use tokio_stream::{Stream, StreamExt};
 use tonic::service::LayerExt;
 use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
@@ -75,10 +79,15 @@ impl Accounts for Bank {
         Err(Status::unimplemented("import"))
     }
 
-    type ExportStream = tokio_stream::Empty<Result<Entry, Status>>;
+    type ExportStream = Pin<Box<dyn Stream<Item = Result<Entry, Status>> + Send>>;
 
+    /// An ordinary stream, whose only entry waits at the gate.
     async fn export(&self, _: Request<ExportRequest>) -> Result<Response<Self::ExportStream>, Status> {
-        Err(Status::unimplemented("export"))
+        let entries = tokio_stream::once(self.gate.clone()).then(async |gate| {
+            gate.pass().await;
+            Ok(Entry { amount: 1 })
+        });
+        Ok(Response::new(Box::pin(entries)))
     }
 }
 
@@ -184,5 +193,36 @@ async fn work_continues_under_its_lock_after_its_client_has_left_and_then_frees_
         assert_eq!(bank.locker.inspect().held().len(), 1, "{lock:?}");
         bank.gate.open_for(1);
         redis.until_no_key(KEY, secs(60)).await;
+    }
+}
+
+#[tokio::test]
+async fn keys_of_nested_layers_are_freed_if_the_client_leaves_at_the_last_message_and_before_the_status() {
+    for (layers, reads_status) in [(2, false), (3, false), (2, true), (3, true)] {
+        let redis = RedisServer::start().await;
+        let proxy = Proxy::to(redis.addr()).await;
+        let bank = Bank { locker: redis_locker(&proxy.url(), "bank:", settings()), gate: Gate::new() };
+        let locks = |name| {
+            LockLayer::from_body_fn(bank.locker.clone(), move |_, _| async move { lock_key!("key", name) })
+        };
+        let two = locks(2).named_layer(locks(1).named_layer(AccountsServer::new(bank.clone())));
+        let mut server = Server::builder();
+        let router =
+            if layers == 2 { server.add_service(two) } else { server.add_service(locks(3).named_layer(two)) };
+        let listener = TcpIncoming::bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        tokio::spawn(router.serve_with_incoming(listener));
+        let mut client = AccountsClient::connect(url).await.unwrap();
+        let mut entries = client.export(ExportRequest::default()).await.unwrap().into_inner();
+        assert_eq!(redis.keys("bank:*").await.len(), layers);
+        proxy.delay_commands(ms(300));
+        bank.gate.open_for(1);
+        assert!(entries.message().await.unwrap().is_some());
+        if reads_status {
+            assert!(entries.message().await.unwrap().is_none());
+            assert_eq!(redis.keys("bank:*").await, []);
+        }
+        drop(entries);
+        eventually("free keys", secs(20), async || redis.keys("bank:*").await.is_empty()).await;
     }
 }

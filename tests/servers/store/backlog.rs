@@ -135,12 +135,12 @@ impl Rationed {
         self.monitor.commands_on(name, key).iter().filter(|command| command.from != "lua").count()
     }
 
-    /// Sends commands whose callers leave, and answers one of them every 20 ms, for 20 s.
-    async fn trickle_late_replies(&self) -> Running<()> {
+    /// Sends `count` commands whose callers leave, and answers one of them every 20 ms.
+    async fn trickle_late_replies(&self, count: usize) -> Running<()> {
         let key = key("ahead");
         tokio::select! {
-            _ = join_all((0..1000).map(|_| self.store.holder(&key, LIMIT))) => unreachable!(),
-            () = eventually("the reads", secs(30), async || self.monitor.all("EVALSHA").len() >= 1000) => {}
+            _ = join_all((0..count).map(|_| self.store.holder(&key, LIMIT))) => unreachable!(),
+            () = eventually("the reads", secs(30), async || self.monitor.all("EVALSHA").len() >= count) => {}
         }
         let replies = Arc::clone(&self.replies);
         Running::start(async move {
@@ -180,14 +180,14 @@ async fn attempt_behind_arriving_replies_waits_beyond_its_timeout() {
 #[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn call_that_waits_beyond_its_timeout_and_is_then_polled_half_a_second_late_is_not_revoked() {
     let rationed = Rationed::start(Transport::Own).await;
-    let _trickling = rationed.trickle_late_replies().await;
+    let _trickling = rationed.trickle_late_replies(100).await;
     let (locker, key) =
         (builder_on(rationed.store.clone(), "", LockSettings::builder()).build().unwrap(), key("last"));
     let mut call = Box::pin(locker.acquire_unsupervised(&key));
     timeout(secs(1), &mut call).await.unwrap_err();
     sleep(ms(800)).await;
     rationed.replies.add_permits(10_000);
-    sleep(ms(100)).await;
+    rationed.store.holder(&key, LIMIT).await.unwrap(); // its reply follows that of the attempt
     let _guard = call.await.unwrap();
     rationed.monitor.catch_up(&rationed.redis).await;
     assert_eq!(rationed.monitor.commands_on("DEL", "last"), []);
@@ -230,7 +230,7 @@ async fn renewal_behind_the_replies_of_an_old_master_finds_the_new_one() {
 
 /// Returns the answer to one request that times out behind late replies.
 async fn request_behind_late_replies(rationed: &Rationed) -> String {
-    let _trickling = rationed.trickle_late_replies().await;
+    let _trickling = rationed.trickle_late_replies(1000).await;
     let settings = LockSettings::builder().max_wait(secs(1)).command_timeout(secs(5));
     let locker = builder_on(rationed.store.clone(), "", settings).build().unwrap();
     send(&proceeding(locker, ms(0)), post("/last")).await.text
@@ -252,7 +252,7 @@ async fn timeout_behind_late_replies_is_no_sign_of_a_failover() {
     let logged = Logged::start();
     join_all(TRANSPORTS.map(async |transport| {
         let rationed = Rationed::start(transport).await;
-        let _trickling = rationed.trickle_late_replies().await;
+        let _trickling = rationed.trickle_late_replies(1000).await;
         let (key, token, unanswered) = (key("last"), OwnerToken::random(), Unanswered::new());
         let attempt = Attempt::new(&key, &token, secs(600), secs(6), &unanswered);
         let error = rationed.store.acquire(attempt).await.unwrap_err();
@@ -268,7 +268,7 @@ async fn timeout_behind_late_replies_is_no_sign_of_a_failover() {
 async fn cleanup_behind_late_replies_keeps_the_connection() {
     join_all(TRANSPORTS.map(async |transport| {
         let rationed = Rationed::start(transport).await;
-        let _trickling = rationed.trickle_late_replies().await;
+        let _trickling = rationed.trickle_late_replies(1000).await;
         let (key, token, unanswered) = (key("last"), OwnerToken::random(), Unanswered::new());
         let attempt = Attempt::new(&key, &token, secs(600), LIMIT, &unanswered);
         assert!(rationed.store.acquire(attempt).now_or_never().is_none());

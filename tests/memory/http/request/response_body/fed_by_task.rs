@@ -22,7 +22,7 @@ type Text = LockedStream<&'static str, BoxError>;
 /// Sends a word, and saves at the gate when its client has left.
 fn answer(locks: &HeldLocks, saving: Gate) -> Text {
     locks.stream(async move |words| {
-        words.send("hello")?;
+        let _ = words.send("hello");
         words.closed().await;
         saving.pass().await;
         Ok(())
@@ -51,8 +51,8 @@ where
     let body = route.oneshot(service::post("/")).await.unwrap().into_body();
     let _ = timeout(secs(1), body.into_data_stream().count()).await;
     saving.until_started(1).await;
-    // Neither a cut nor the limit of a body of known length stops the work or its renewals.
-    sleep(secs(100)).await;
+    // A cut of the response does not stop the work. It keeps the keys busy only if the work ends within a TTL.
+    sleep(secs(20)).await;
     assert_eq!((store.held_keys().len(), locker.inspect().held().len()), (layers, layers));
     saving.open_for(1);
     sleep(ms(100)).await;

@@ -119,10 +119,11 @@ async fn requests_of_one_process_keep_their_order_and_get_the_lock_by_handover()
         let () = redis.command(&["DEL", "p:k"]).await;
         arrivals.ran_in_order().await?;
         monitor.catch_up(&redis).await;
-        // Only a handover overwrites the key. After half a second, the process would pause for other clients.
+        // Only a handover overwrites the key. The process had to wait, so after three turns, it pauses for other
+        // clients instead.
         let sets = monitor.commands_on("SET", "p:k");
         match sets.iter().filter(|set| !set.words.iter().any(|word| word == "NX")).count() {
-            4 => Ok(()),
+            3 => Ok(()),
             handovers => Err(format!("{handovers} handovers")),
         }
     })
