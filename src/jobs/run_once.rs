@@ -28,15 +28,15 @@ const PAUSE: Duration = Duration::from_millis(1100);
 const READ_SUCCESS_EVERY: u32 = 16;
 
 impl Locker {
-    /// Runs `work` on one of the instances that call this method, and skips repeats only for `skip_for`, so a
-    /// [migration](crate::guide::jobs#migrations) needs [`with_lock`](Self::with_lock) instead. For a periodic
+    /// Runs `work` on one of the instances that call this method, and skips repeats for `skip_for`. For a periodic
     /// job, prefer [`run_on_schedule`](Self::run_on_schedule).
     ///
     /// If another instance is running the work, the call waits, and takes over if that instance fails
     /// or dies. After a success, calls skip the work for `skip_for`. After
     /// [`no_wait`](Self::no_wait), the call returns the busy error instead of waiting. No `max_wait` limits the wait.
     ///
-    /// **This is not for migrations,** because a release within `skip_for` would skip its own.
+    /// **This is not for [migrations](crate::guide::jobs#migrations),** because a release within `skip_for` would
+    /// skip its own. Use [`with_lock`](Self::with_lock) for those.
     ///
     /// | result | meaning |
     /// |---|---|

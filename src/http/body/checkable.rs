@@ -7,8 +7,9 @@ use super::request_body::RequestBody;
 
 /// A request body of which a handler cannot mistake a part for the whole.
 ///
-/// A locked handler keeps running after its client has left. Over HTTP/2, hyper and tonic then report
-/// some cut-off uploads as complete, so the handler would save a part of the upload. The layer turns
+/// A locked handler keeps running after its client has left. Over HTTP/2, tonic and hyper up to 1.12 then report
+/// some cut-off uploads as complete, so the handler would save a part of the upload. hyper 1.13.1 reports each
+/// reset, but Cargo cannot require that version of your server. The layer turns
 /// such an end into an error, but can do that only for axum's `Body` and for [`RequestBody`].
 /// [`LockLayer::new`](crate::LockLayer::new) therefore accepts these two, and bodies that are already
 /// complete. Wrap any other body:

@@ -19,6 +19,9 @@ use crate::store::OwnerLabel;
 impl<K: Clone> LockLayer<K> {
     /// The name of this layer's locks in metrics and logs, as with
     /// [`Locker::with_name`](crate::Locker::with_name).
+    ///
+    /// Each name stays in memory until the process ends, with about 270 series of metrics. **Never take a name from
+    /// a request.**
     #[must_use]
     pub fn name(self, name: impl Into<Cow<'static, str>>) -> Self {
         self.change(|layer_state| {

@@ -235,6 +235,9 @@ impl Locker {
     /// Two jobs with the same key count as one job, so a run of one can make the other skip its
     /// tick. If both use the same locker, an error is logged.
     ///
+    /// The [`at_most`](LockKey::at_most) of `key` is ignored, because the runs of one job never overlap. To limit
+    /// how many jobs run at a time, use [`Schedule::max_concurrent`].
+    ///
     /// # Recipe: a job for each tenant
     ///
     /// This loop keeps one job for each tenant in the database. It removes a job by aborting its task,

@@ -67,7 +67,7 @@ impl Locker {
     ///
     /// Waiters are normally served in order of arrival, but some clients do not queue: hand-written
     /// locks, other stores, and callers whose `max_wait` is zero. To avoid starving these clients, a
-    /// contended lock is left free for about 5 ms every 0.5 s. Any request can acquire it during that
+    /// contended lock is left free for about 5 ms every 0.5 s, or for 25 ms without the queue. Any request can acquire it during that
     /// gap.
     ///
     /// A later request can also run first in these cases:

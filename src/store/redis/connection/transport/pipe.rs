@@ -1,9 +1,11 @@
 //! One connection that many tasks share. A dedicated task, the *driver*, writes their commands in
 //! order and in batches, and passes each reply to the task that waits for it.
 //!
-//! The `redis` crate also has a multiplexed connection, but it exposes neither replies to cancelled
-//! commands nor whether the socket is closed. The store needs both to tell a slow server from a
-//! failover. This implementation also limits reply sizes.
+//! The `redis` crate also has a multiplexed connection. This one differs in three ways:
+//!
+//! - It sees the replies to cancelled commands, by which the store tells a slow server from a failover.
+//! - It needs a third fewer instructions.
+//! - A caller writes to an idle connection itself, so a caller that then blocks its thread stalls no command.
 
 #[cfg(test)]
 mod tests;

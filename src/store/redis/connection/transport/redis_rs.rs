@@ -76,7 +76,7 @@ impl Multiplexed {
         self.answered.snapshot()
     }
 
-    /// Whether the connection is closed. The `redis` crate has no method for this, so this starts a
+    /// Whether the connection is closed. A `Client` or a pool hides the task whose end shows that, so this starts a
     /// harmless command, checks whether it fails immediately, and cancels it.
     pub(crate) fn is_closed(&self) -> bool {
         let mut command = Pipeline::new();
