@@ -6,7 +6,7 @@
 use std::cell::Cell;
 
 use futures_util::FutureExt;
-use futures_util::future::{BoxFuture, join};
+use futures_util::future::BoxFuture;
 
 /// The release of one or more layers' locks.
 pub(super) type Release = BoxFuture<'static, ()>;
@@ -29,13 +29,14 @@ pub(super) fn collect<T>(releases: &mut Option<Release>, poll: impl FnOnce() -> 
 /// it responds.
 pub(super) fn pass_on(release: Release) -> Option<Release> {
     let mut release = Some(release);
-    let _ = PASSED.try_with(|passed| passed.set(release.take().map(|release| with(release, passed.take()))));
+    let _ = PASSED.try_with(|passed| passed.set(release.take().map(|release| after(passed.take(), release))));
     release
 }
 
-pub(super) fn with(release: Release, other: Option<Release>) -> Release {
-    match other {
-        Some(other) => join(other, release).map(drop).boxed(),
+/// Sends `release` after `earlier` has finished. A waiter that gets the outer key must find the inner one free.
+pub(super) fn after(earlier: Option<Release>, release: Release) -> Release {
+    match earlier {
+        Some(earlier) => earlier.then(|()| release).boxed(),
         None => release,
     }
 }

@@ -74,9 +74,10 @@ impl LockSettingsBuilder {
 
     /// Timeout of one store command: 1 ms to TTL / 3. Default 500 ms, or TTL / 3 if that is less.
     ///
-    /// **With Redis, an acquire attempt or a release can take up to 0.9 s longer,** as long as its connection
-    /// keeps answering earlier commands. This applies wherever these pages count in `command_timeout`s. Such a
-    /// command is only behind a backlog, so it is not resent, and its timeout counts as no outage.
+    /// **With Redis, each command that acquires or releases a lock can take up to 0.9 s longer,** if its connection
+    /// keeps answering earlier commands. The command is then only behind a backlog, so its timeout counts as no
+    /// outage. Add that time wherever these pages count in `command_timeout`s. A store from a pool does not see the
+    /// replies to attempts whose callers have left, so it can take a backlog of those for silence.
     pub fn command_timeout(mut self, timeout: Duration) -> Self {
         self.settings.command_timeout = Some(timeout);
         self.has_own_timeout = true;

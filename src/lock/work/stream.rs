@@ -49,7 +49,8 @@ impl HeldLocks {
     ///   of `send`, and log the work's own errors inside it, because no client may be left to receive them.
     /// - **The stream ends only after `work`,** even if its sender is dropped earlier or lives longer. It yields
     ///   each item, and then the error of `work`, if any. A panic of `work` resumes in the task that polls the
-    ///   stream, so a client never takes it for a success.
+    ///   stream, so a client never takes it for a success. Do not set `Content-Length`: over HTTP/1, the response
+    ///   would then be complete at its last byte, whatever `work` returns.
     /// - A slow client never stalls `work`, so unread items use memory.
     ///
     /// # Only `work` may write

@@ -264,6 +264,22 @@ async fn timeout_behind_late_replies_is_no_sign_of_a_failover() {
     assert_eq!(logged.lines_with("may have been replaced"), [""; 0]);
 }
 
+/// The `redis` crate's queue has room for 50 commands, so the attempt has not entered it when its caller leaves.
+#[tokio::test]
+async fn attempt_of_a_pool_that_is_cancelled_before_it_is_queued_is_never_sent() {
+    let rationed = Rationed::start(Transport::Pool).await;
+    rationed.replies.add_permits(10_000);
+    let ahead = key("ahead");
+    let mut reads: Vec<_> = (0..300).map(|_| Box::pin(rationed.store.holder(&ahead, LIMIT))).collect();
+    assert!(reads.iter_mut().all(|read| read.now_or_never().is_none()));
+    assert!(rationed.acquire().now_or_never().is_none());
+    join_all(reads).await;
+    for _ in 0..3 {
+        rationed.store.holder(&ahead, LIMIT).await.unwrap();
+    }
+    assert_eq!(rationed.sent("SET", "last").await, 0);
+}
+
 #[tokio::test]
 async fn cleanup_behind_late_replies_keeps_the_connection() {
     join_all(TRANSPORTS.map(async |transport| {

@@ -36,11 +36,12 @@ impl Cluster {
         cluster
     }
 
-    /// See [`RedisServer::until_aged`].
+    /// Like [`RedisServer::until_aged`]. In a cluster, a new store delays its first work for 2 s longer.
     pub async fn until_aged(&self) {
         for node in &self.nodes {
             node.until_aged().await;
         }
+        tokio::time::sleep(secs(2)).await;
     }
 
     /// Only the masters.

@@ -136,7 +136,7 @@ async fn work_is_not_called_under_a_released_lock_or_under_a_lost_one_unless_tha
 async fn sender_that_outlives_the_work_does_not_keep_the_stream_open_even_if_it_keeps_sending() {
     let (_, locker, _) = setup(OnLost::Abort);
     let (lend, lent) = tokio::sync::oneshot::channel();
-    let mut stream = under(&locker, async |items| Ok(lend.send(items).unwrap())).await;
+    let mut stream = under(&locker, async |items| lend.send(items).or(Err("no receiver".into()))).await;
     let items = lent.await.unwrap();
     sleep(ms(10)).await;
     items.send(1).unwrap();

@@ -1,5 +1,7 @@
 //! "A chat" in `guide/streams.md`. Each instance is a process of its own.
 
+#![allow(clippy::print_stdout, reason = "an instance reports to its test")]
+
 use std::net::SocketAddr;
 use std::process::Command;
 use std::{env, num::NonZeroU8, pin::pin, time::Duration};

@@ -1,21 +1,27 @@
 //! A holder does not run while its master restarts without its data. `LOAD_FACTOR` multiplies the restarts.
 
+#![allow(clippy::print_stdout, reason = "an instance reports to its test")]
+
 use std::env;
 use std::fs::File;
 use std::future::pending;
 use std::process::Command;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use test_support::cluster::Cluster;
 use test_support::doubles::{Tune, key, prefixed_locker_builder};
 use test_support::environment::load_factor;
-use test_support::eventually::{ms, secs, within};
+use test_support::eventually::{eventually, ms, secs, within};
+use test_support::front::{Verdict, front};
+use test_support::instances::instance;
 use test_support::lockers::{default_locker, tolerant};
 use test_support::process::Process;
 use test_support::proxy::Proxy;
 use test_support::redis_server::{RedisServer, connect};
 use test_support::sentinels::Sentinel;
 use tokio::task::spawn_blocking;
-use tokio::time::{advance, pause, resume, sleep};
+use tokio::time::{Instant, advance, pause, resume, sleep};
 use tower_redis_lock::bb8_redis::{RedisConnectionManager, bb8};
 use tower_redis_lock::{LostReason, RedisStore};
 
@@ -58,6 +64,26 @@ async fn renewal_that_replaces_a_closed_idle_connection_has_the_other_locks_chec
         resume();
         assert_eq!(within(kind, secs(30), quiet.held().lost()).await, LostReason::Deleted);
     }
+}
+
+#[tokio::test]
+async fn proxy_that_closes_its_connection_at_each_renewal_gets_a_limited_number_of_renewals() {
+    let (redis, renewals) = (RedisServer::start().await, Arc::new(AtomicU64::new(0)));
+    let counted = Arc::clone(&renewals);
+    // Only a renewal has the TTL as an argument of a script.
+    let url = front(&redis, move |words, _| match words {
+        ["EVAL" | "EVALSHA", .., "300000"] => {
+            counted.fetch_add(1, Relaxed);
+            Verdict::Close
+        }
+        _ => Verdict::Pass,
+    });
+    let (locker, start) = (instance(&url), Instant::now());
+    let _guard = locker.acquire_unsupervised(&key("k")).await.unwrap();
+    eventually("a renewal", secs(60), async || renewals.load(Relaxed) > 0).await;
+    sleep(secs(3)).await;
+    let rate = renewals.load(Relaxed) as f64 / start.elapsed().as_secs_f64();
+    assert!(rate < 100.0, "{rate} a second");
 }
 
 const ROLE: &str = "RESTART_TEST_ROLE";

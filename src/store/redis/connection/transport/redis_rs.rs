@@ -27,6 +27,7 @@ use super::task::spawn_to_end;
 use super::tracking::Tracking;
 use crate::store::StoreError;
 use crate::store::redis::protocol::classify::store_error;
+use crate::store::redis::protocol::request::Request;
 
 /// The capacity of the `redis` crate's command queue for one connection. Large enough that callers
 /// never block on a full queue.
@@ -86,8 +87,11 @@ impl Multiplexed {
 
     /// Sends the commands. Returns the reply, or an array of the replies of several commands. Replies
     /// to `ASKING` are left out.
-    pub(crate) fn send(&self, commands: Pipeline, is_asking: bool) -> Replies<'_> {
-        Replies { exchange: Some(self.exchange(commands, is_asking).boxed()), closed: self.open.token() }
+    pub(crate) fn send(&self, commands: Pipeline, request: &Request<'_>) -> Replies<'_> {
+        // An attempt ends with its caller. It may still be waiting for room in the `redis` crate's queue, and
+        // would then be sent after the release that is meant to undo it.
+        let continues_until = request.unanswered.is_none().then(|| self.open.token());
+        Replies { exchange: Some(self.exchange(commands, request.is_asking).boxed()), continues_until }
     }
 
     fn exchange(
@@ -112,12 +116,12 @@ impl Multiplexed {
     }
 }
 
-/// The replies to one request. If its caller leaves, a task waits for them, so that they are counted. The
+/// The replies to one request. If its caller leaves, a task can wait for them, so that they are counted. The
 /// `redis` crate would discard them, and a connection whose replies all come too late would look silent.
 pub(crate) struct Replies<'a> {
     /// `None` once the replies have arrived.
     exchange: Option<BoxFuture<'static, Result<Value, StoreError>>>,
-    closed: &'a CancellationToken,
+    continues_until: Option<&'a CancellationToken>,
 }
 
 impl Future for Replies<'_> {
@@ -133,10 +137,10 @@ impl Future for Replies<'_> {
 
 impl Drop for Replies<'_> {
     fn drop(&mut self) {
-        if let Some(exchange) = self.exchange.take()
+        if let Some((exchange, closed)) = self.exchange.take().zip(self.continues_until)
             && Handle::try_current().is_ok()
         {
-            spawn_to_end(self.closed.clone().run_until_cancelled_owned(exchange));
+            spawn_to_end(closed.clone().run_until_cancelled_owned(exchange));
         }
     }
 }

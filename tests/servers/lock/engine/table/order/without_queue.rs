@@ -55,6 +55,27 @@ async fn waiter_behind_a_hold_of_20_s_sends_under_100_polls_and_nothing_else() {
     waiter.end().await;
 }
 
+/// The semaphore reports another holder after each of their renewals.
+#[tokio::test]
+async fn waiter_behind_long_holds_of_a_semaphore_sends_under_60_polls_in_8_s() {
+    let (redis, semaphore) = (RedisServer::start().await, key("k").at_most(NonZeroU8::new(8).unwrap()));
+    let others = (2..=8).map(|number| format!("p:place:{number}:{{p:k}}"));
+    let places: Vec<_> = others.chain(["p:k".to_owned()]).collect();
+    for (place, left) in places.iter().zip((290_000..).step_by(1000)) {
+        let token = format!("{left:032}");
+        let () = redis.command(&["SET", place, &token, "PX", &left.to_string()]).await;
+    }
+    let monitor = redis.monitor().await;
+    let waiter = wait_for(polling(&redis.url()), vec![semaphore]);
+    for place in &places {
+        sleep(secs(1)).await;
+        let () = redis.command(&["PEXPIRE", place, "300000"]).await;
+    }
+    monitor.catch_up(&redis).await;
+    let polls = monitor.all("EVALSHA").len();
+    assert!(!waiter.has_ended() && (2..60).contains(&polls), "{polls} polls");
+}
+
 #[tokio::test]
 async fn no_kind_of_waiter_and_no_release_names_a_queue_or_watches_the_awaited_key() {
     let limited = || key("k").at_most(NonZeroU8::MIN);
