@@ -76,8 +76,9 @@ impl LockSettingsBuilder {
     ///
     /// **With Redis, each command that acquires or releases a lock can take up to 0.9 s longer,** if its connection
     /// keeps answering earlier commands. The command is then only behind a backlog, so its timeout counts as no
-    /// outage. Add that time wherever these pages count in `command_timeout`s. A store from a pool does not see the
-    /// replies to attempts whose callers have left, so it can take a backlog of those for silence.
+    /// outage. Add that time wherever these pages count in `command_timeout`s. An attempt waits at most a third of
+    /// the TTL longer. A store from a pool does not see the replies to attempts whose callers have left, so it can
+    /// take a backlog of those for silence.
     pub fn command_timeout(mut self, timeout: Duration) -> Self {
         self.settings.command_timeout = Some(timeout);
         self.has_own_timeout = true;

@@ -86,10 +86,14 @@ impl Rationed {
     }
 
     fn acquire(&self) -> impl Future<Output = Result<Acquire, StoreError>> + use<> {
+        self.acquire_for(secs(600))
+    }
+
+    fn acquire_for(&self, ttl: Duration) -> impl Future<Output = Result<Acquire, StoreError>> + use<> {
         let store = self.store.clone();
         async move {
             let (key, token, unanswered) = (key("last"), OwnerToken::random(), Unanswered::new());
-            store.acquire(Attempt::new(&key, &token, secs(600), LIMIT, &unanswered)).await
+            store.acquire(Attempt::new(&key, &token, ttl, LIMIT, &unanswered)).await
         }
     }
 
@@ -191,6 +195,14 @@ async fn call_that_waits_beyond_its_timeout_and_is_then_polled_half_a_second_lat
     let _guard = call.await.unwrap();
     rationed.monitor.catch_up(&rationed.redis).await;
     assert_eq!(rationed.monitor.commands_on("DEL", "last"), []);
+}
+
+#[tokio::test]
+async fn attempt_with_a_short_ttl_waits_at_most_a_third_of_it_beyond_its_timeout() {
+    let (rationed, _paused) = (Rationed::start(Transport::Own).await, Paused::start());
+    let acquired = rationed.behind_while_paused(20, 20, rationed.acquire_for(ms(600))).await;
+    advance(ms(205)).await;
+    assert_eq!(acquired.end().await.unwrap_err().kind(), StoreErrorKind::Timeout);
 }
 
 #[tokio::test]

@@ -57,14 +57,14 @@ impl Acquisition<'_> {
                     (result, now) =
                         send_attempt(claim, &self.options, &self.holding, retry, number, sent).await;
                     let error = match result {
-                        Ok(place) if now + self.options.command_timeout < context.deadline(sent) => {
+                        Ok(place) if now < context.deadline(sent) => {
                             if let Some(place) = place {
                                 claim.id.set_key(place);
                             }
                             return Ok(Some(Grant { sent, answered: now }));
                         }
                         // The store granted the lock, but the reply arrived so late that the lock
-                        // may expire before its first renewal is answered. Treat this as a timeout. If the key still
+                        // may already have expired. Treat this as a timeout. If the key still
                         // contains our token, the next attempt will succeed.
                         Ok(_) => {
                             let message = "the store granted the lock, but its reply arrived so late that the \
