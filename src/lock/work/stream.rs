@@ -49,8 +49,9 @@ impl HeldLocks {
     ///   of `send`, and log the work's own errors inside it, because no client may be left to receive them.
     /// - **The stream ends only after `work`,** even if its sender is dropped earlier or lives longer. It yields
     ///   each item, and then the error of `work`, if any. A panic of `work` resumes in the task that polls the
-    ///   stream, so a client never takes it for a success. Do not set `Content-Length`: over HTTP/1, the response
-    ///   would then be complete at its last byte, whatever `work` returns.
+    ///   stream, so a client never takes it for a success, and may miss the last items.
+    /// - Do not set `Content-Length`. Over HTTP/1, the response would be complete at its last byte, whatever `work`
+    ///   returns.
     /// - A slow client never stalls `work`, so unread items use memory.
     ///
     /// # Only `work` may write
@@ -137,6 +138,8 @@ enum State<R> {
     Running(JoinHandle<R>),
     /// The task's result, which follows the remaining items. Boxed, so that the stream is `Unpin`.
     Ended(Box<Result<R, JoinError>>),
+    /// The next poll resumes the work's panic.
+    Panicked(JoinError),
     Done,
 }
 
@@ -159,13 +162,21 @@ impl<T, E: From<LockError>> Stream for LockedStream<T, E> {
         if let Some(item) = ready!(items.poll_recv(cx)) {
             return Poll::Ready(Some(Ok(item)));
         }
-        let State::Ended(result) = std::mem::replace(state, State::Done) else { return Poll::Ready(None) };
-        let error = match result.map_err(JoinError::try_into_panic) {
-            Ok(Ok(result)) => result.err(),
-            Ok(Err(lost)) => Some(lost.into()),
-            Err(Ok(panic)) => resume_unwind(panic),
-            // The work's runtime has ended.
-            Err(Err(_)) => Some(LockError::Lost(LostReason::Released).into()),
+        let error = match std::mem::replace(state, State::Done) {
+            State::Ended(result) => match *result {
+                Ok(Ok(result)) => result.err(),
+                Ok(Err(lost)) => Some(lost.into()),
+                Err(error) if error.is_panic() => {
+                    // A server sends the items that it has buffered only when the stream is pending.
+                    *state = State::Panicked(error);
+                    cx.waker().wake_by_ref();
+                    return Poll::Pending;
+                }
+                // The work's runtime has ended.
+                Err(_) => Some(LockError::Lost(LostReason::Released).into()),
+            },
+            State::Panicked(error) => resume_unwind(error.into_panic()),
+            State::Running(_) | State::Done => None,
         };
         Poll::Ready(error.map(Err))
     }

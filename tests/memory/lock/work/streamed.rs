@@ -77,6 +77,7 @@ async fn items_precede_the_error_or_the_panic_of_the_work_and_its_key_is_freed()
     let mut stream = under(&locker, move |items| fail(items, true)).await;
     sleep(secs(2)).await;
     assert_eq!(stream.next().await.unwrap().unwrap(), 1);
+    assert!(stream.next().now_or_never().is_none(), "the server gets a chance to send that item");
     let panic = AssertUnwindSafe(stream.next()).catch_unwind().await.unwrap_err();
     assert_eq!((panic.downcast_ref(), store.held_keys()), (Some(&7_u8), vec![]));
 }
