@@ -79,6 +79,10 @@ impl LockSettingsBuilder {
     /// outage. Add that time wherever these pages count in `command_timeout`s. An attempt waits at most a third of
     /// the TTL longer. A store from a pool does not see the replies to attempts whose callers have left, so it can
     /// take a backlog of those for silence.
+    ///
+    /// After a command has taken half of its timeout, attempts can also
+    /// [wait in the process](crate::reference::operations#after-a-stall) before they are sent. That replaces the
+    /// longer wait, and lasts up to 0.9 s, or this timeout if it is longer.
     pub fn command_timeout(mut self, timeout: Duration) -> Self {
         self.settings.command_timeout = Some(timeout);
         self.has_own_timeout = true;

@@ -1,5 +1,7 @@
 //! A command waits behind many others, on a connection that keeps answering.
 
+mod held_back;
+
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
