@@ -19,7 +19,7 @@ use test_support::redis_server::RedisServer;
 use test_support::sentinels::Sentinel;
 use test_support::service::{Answer, post, proceeding, send};
 use tokio::time::{Instant, sleep};
-use tower_redis_lock::store::StoreErrorKind;
+use tower_redis_lock::store::{StoreError, StoreErrorKind};
 use tower_redis_lock::{
     AcquireError, KeeperMode, LockError, LockSettings, LockSettingsBuilder, Locker, RedisStore,
 };
@@ -141,9 +141,14 @@ impl Setup {
     }
 
     /// Fails if the call waits, because `max_wait` is a minute.
-    async fn check_is_refused_at_once(&self) {
+    async fn refusal(&self) -> StoreError {
         let result = within("the refusal", secs(20), self.locker.acquire_unsupervised(&key("k"))).await;
         let Err(AcquireError::Store(error)) = result else { panic!("{result:?}") };
+        error
+    }
+
+    async fn check_is_refused_at_once(&self) {
+        let error = self.refusal().await;
         assert_eq!((error.kind(), error.is_outage()), (StoreErrorKind::Auth, true), "{error}");
     }
 }
@@ -268,7 +273,13 @@ async fn lasting_login_failure_becomes_an_outage_in_which_no_request_waits() {
         };
         let later = async {
             eventually("the gauge to fall", secs(20), async || gauge_is(0.0).await).await;
-            setup.check_is_refused_at_once().await;
+            // A refusal repeats the last probe's error, which is a timeout if the machine stalled just then.
+            let names_the_login = async || {
+                let error = setup.refusal().await;
+                assert!(error.is_outage(), "{error}");
+                error.kind() == StoreErrorKind::Auth
+            };
+            eventually("a refusal that names the login", secs(20), names_the_login).await;
             assert_eq!(within("the answer", secs(20), setup.ship("later")).await.text, "unlocked");
         };
         tokio::select! { () = first => {}, () = later => {} }
