@@ -20,7 +20,7 @@ mod workers;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use self::contention::{busy, crowd, hot_key, instances, several_keys, single_flight, starvation};
-use self::cost::{curve, instructions, jobs, many, service};
+use self::cost::{curve, instructions, jobs, many, service, stream};
 use self::faults::{failover, races, recovery};
 use self::harness::plan::Plan;
 use self::harness::report::Report;
@@ -79,6 +79,9 @@ async fn measure(plan: Plan) {
     }
     if plan.includes("service") {
         service::measure(&server, &plan, &mut report).await;
+    }
+    if plan.includes("stream") {
+        stream::measure(&server, &plan, &mut report).await;
     }
     if plan.includes("curve") {
         curve::measure(&server, &plan, &mut report).await;

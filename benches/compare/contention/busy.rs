@@ -28,8 +28,8 @@ const INSTANCES: usize = 8;
 const SPAN: Duration = Duration::from_secs(5);
 /// A rate counts as served if a smaller share of its requests fails.
 const MOST_REFUSED: f64 = 0.005;
-/// Four runs find the highest of this many rates.
-const RATES: i32 = 15;
+/// Five runs find the highest of this many rates.
+const RATES: i32 = 31;
 const HICCUP: Duration = Duration::from_millis(400);
 
 #[derive(Clone, Copy, PartialEq)]
@@ -50,7 +50,7 @@ impl Machine {
 
     /// The rates of the ladder, from step 0. The last one must be too high for each lock, or it caps the ratios.
     fn rate(self, step: i32) -> u32 {
-        let (lowest, factor) = if self == Self::Busy { (90.0, 1.22_f64) } else { (2700.0, 1.16) };
+        let (lowest, factor) = if self == Self::Busy { (160.0, 1.085_f64) } else { (2700.0, 1.07) };
         (lowest * factor.powi(step) / 10.0).round() as u32 * 10
     }
 
@@ -140,6 +140,9 @@ async fn highest_rate(machine: Machine, redis: &Redis, lock: &Build) -> f64 {
 pub(crate) async fn measure(plan: &Plan, report: &mut Report) {
     let (locks, mut rows) = (Build::all(&[Handwritten::NAME, Ours::NAME, Ours::WITHOUT_QUEUE]), Vec::new());
     for (machine, load) in [(Machine::Busy, "busy machine"), (Machine::SlowRedis, "slow Redis")] {
+        if !plan.includes_part("busy", load) {
+            continue;
+        }
         let redis = &Redis::start(machine).await;
         let mut contenders: Vec<_> = locks
             .iter()
@@ -155,7 +158,9 @@ pub(crate) async fn measure(plan: &Plan, report: &mut Report) {
     }
     let head = ["load", "lock", "highest rate served", "range of the rounds", "ratio to hand-written"];
     report.table("busy", head.map(str::to_owned).into(), rows);
-    fixed_rates(&locks, plan, report).await;
+    if plan.includes_part("busy", "fixed") {
+        fixed_rates(&locks, plan, report).await;
+    }
 }
 
 async fn fixed_rates(locks: &[Build], plan: &Plan, report: &mut Report) {

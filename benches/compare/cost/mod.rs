@@ -8,6 +8,7 @@
 //! | `chart` | draws that curve |
 //! | `many` | many held locks |
 //! | `jobs` | thousands of scheduled jobs |
+//! | `stream` | a response that a task feeds |
 
 pub(crate) mod service;
 pub(crate) mod instructions;
@@ -15,3 +16,4 @@ pub(crate) mod curve;
 pub(crate) mod chart;
 pub(crate) mod many;
 pub(crate) mod jobs;
+pub(crate) mod stream;

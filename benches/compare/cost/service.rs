@@ -27,8 +27,6 @@ use crate::servers::server::{Server, own_cpu};
 const NO_LOCK: &str = "none";
 pub(crate) const WITHOUT_DELAY: &str = "hand-written, TCP_NODELAY";
 pub(crate) const BACKGROUND: &str = "ours, Background";
-/// With `TCP_NODELAY`, as the lock that it is compared with.
-
 /// The delay that stands for the way to Redis on another machine.
 const ONE_WAY: Duration = Duration::from_micros(500);
 

@@ -22,12 +22,15 @@ const INSTANCES: usize = 4;
 const KEYS: u32 = 999;
 const BEFORE_STALL: Duration = Duration::from_secs(1);
 const STALL: Duration = Duration::from_millis(800);
-/// The last second of the load, counted from the end of the stall.
+/// The second that is judged, counted from the end of the stall.
 const LATER: Range<Duration> = Duration::from_secs(4)..Duration::from_secs(5);
+/// The load goes on after that second. Its last requests would otherwise find an idle service.
+const AFTERWARDS: Duration = Duration::from_secs(1);
 /// A request counts as served if it gets 200 within this time.
 const SERVED_WITHIN: Duration = Duration::from_millis(300);
-/// A rate is steady if this share of its requests is served, for [`STEADY_FOR`].
-const STEADY_SHARE: f64 = 0.995;
+/// A rate is steady if its p99 stays below this for [`STEADY_FOR`]. With [`SERVED_WITHIN`], a rate that is a
+/// tenth above the capacity would pass.
+const STEADY_P99: Duration = Duration::from_millis(50);
 const STEADY_FOR: Duration = Duration::from_secs(3);
 /// Five runs find the highest of this many rates.
 const RATES: i32 = 31;
@@ -50,10 +53,10 @@ const LOADS: [Load; 5] = [
 ];
 
 struct Sample {
-    /// The share of the requests in [`LATER`] that was served.
-    served_later: f64,
-    /// Seconds from the end of the stall to the last request that was not served. Infinite if that was in
-    /// [`LATER`].
+    /// The share of the requests in [`LATER`] that got 200, however late.
+    ok_later: f64,
+    /// Seconds from the end of the stall to the last request that was not served. Infinite if that was not
+    /// before [`LATER`].
     recovery: f64,
     /// The requests that did not get 200.
     failed: f64,
@@ -78,7 +81,7 @@ pub(crate) async fn measure(plan: &Plan, report: &mut Report) {
                     load.name.to_owned(),
                     format!("{rate} ({percent} %)"),
                     contender.name.to_owned(),
-                    format!("{:.0}", quantile(contender.each(|sample| sample.served_later), 0.0) * 100.0),
+                    format!("{:.0}", quantile(contender.each(|sample| sample.ok_later), 0.0) * 100.0),
                     seconds(0.5),
                     seconds(1.0),
                     format!("{:.0}", contender.median(|sample| sample.failed)),
@@ -90,7 +93,7 @@ pub(crate) async fn measure(plan: &Plan, report: &mut Report) {
         "load",
         "requests per second",
         "lock",
-        "served 4 s later, worst round, %",
+        "got 200 after 4 s, worst round, %",
         "all served again, s",
         "worst round, s",
         "failed requests",
@@ -106,7 +109,8 @@ async fn highest_rate(load: &Load, lock: &Build) -> u32 {
         let step = i32::midpoint(served, failed);
         let service = Service::start(load, lock).await;
         let answers = service.send(load, rate(step), STEADY_FOR).await;
-        if served_share(answers.iter()) >= STEADY_SHARE { served = step } else { failed = step }
+        let slow = answers.iter().filter(|answer| !answer.is_ok || answer.took >= STEADY_P99).count();
+        if slow * 100 < answers.len() { served = step } else { failed = step }
     }
     rate(served)
 }
@@ -120,12 +124,13 @@ async fn stall(load: &Load, lock: &Build, rate: u32) -> Sample {
         service.redis.resume();
         Instant::now()
     };
-    let (answers, resumed) = join(service.send(load, rate, BEFORE_STALL + STALL + LATER.end), stall).await;
+    let (answers, resumed) =
+        join(service.send(load, rate, BEFORE_STALL + STALL + LATER.end + AFTERWARDS), stall).await;
     let after_stall = |answer: &Answer| answer.sent.saturating_duration_since(resumed);
     let recovery =
         answers.iter().filter(|answer| !is_served(answer)).map(after_stall).max().unwrap_or_default();
     Sample {
-        served_later: served_share(answers.iter().filter(|answer| LATER.contains(&after_stall(answer)))),
+        ok_later: share_of_ok(answers.iter().filter(|answer| LATER.contains(&after_stall(answer)))),
         recovery: if recovery < LATER.start { recovery.as_secs_f64() } else { f64::INFINITY },
         failed: answers.iter().filter(|answer| !answer.is_ok).count() as f64,
     }
@@ -135,8 +140,8 @@ fn is_served(answer: &Answer) -> bool {
     answer.is_ok && answer.took < SERVED_WITHIN
 }
 
-fn served_share<'a>(answers: impl Iterator<Item = &'a Answer> + Clone) -> f64 {
-    answers.clone().filter(|answer| is_served(answer)).count() as f64 / answers.count() as f64
+fn share_of_ok<'a>(answers: impl Iterator<Item = &'a Answer> + Clone) -> f64 {
+    answers.clone().filter(|answer| answer.is_ok).count() as f64 / answers.count() as f64
 }
 
 struct Service {
