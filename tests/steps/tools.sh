@@ -3,7 +3,7 @@
 
 # The release that must run beside this code, as in a rolling upgrade.
 # shellcheck disable=SC2034 # for outside.sh
-last_release=007c50719ba7e70e31b8cc09dae909aa81542a59 # 0.4.1
+last_release=5e2aca44819efacd86164866f24a8e77fc88b027 # 0.5.0
 # The linters skip the files of this commit, which are older than the step `scripts`.
 first_commit=e6190f87965b3fe5e49b5125cddcdc1686648f3e
 # Most tests wait most of the time, so more of them run at once than there are cores.
