@@ -32,7 +32,10 @@ const SERVED_WITHIN: Duration = Duration::from_millis(300);
 /// tenth above the capacity would pass.
 const STEADY_P99: Duration = Duration::from_millis(50);
 const STEADY_FOR: Duration = Duration::from_secs(3);
-/// Five runs find the highest of this many rates.
+/// A shared machine's speed varies by a third. After one lucky run, most rounds would be above its capacity, and
+/// the hand-written lock would not recover either.
+const STEADY_RUNS: usize = 4;
+/// Five steps find the highest of this many rates.
 const RATES: i32 = 31;
 
 struct Load {
@@ -107,12 +110,20 @@ async fn highest_rate(load: &Load, lock: &Build) -> u32 {
     let (mut served, mut failed) = (-1, RATES);
     while failed - served > 1 {
         let step = i32::midpoint(served, failed);
-        let service = Service::start(load, lock).await;
-        let answers = service.send(load, rate(step), STEADY_FOR).await;
-        let slow = answers.iter().filter(|answer| !answer.is_ok || answer.took >= STEADY_P99).count();
-        if slow * 100 < answers.len() { served = step } else { failed = step }
+        if is_steady(load, lock, rate(step)).await { served = step } else { failed = step }
     }
     rate(served)
+}
+
+async fn is_steady(load: &Load, lock: &Build, rate: u32) -> bool {
+    for _ in 0..STEADY_RUNS {
+        let answers = Service::start(load, lock).await.send(load, rate, STEADY_FOR).await;
+        let slow = answers.iter().filter(|answer| !answer.is_ok || answer.took >= STEADY_P99).count();
+        if slow * 100 >= answers.len() {
+            return false;
+        }
+    }
+    true
 }
 
 async fn stall(load: &Load, lock: &Build, rate: u32) -> Sample {
