@@ -81,7 +81,7 @@ impl LockSettingsBuilder {
     /// take a backlog of those for silence.
     ///
     /// After a command has taken half of its timeout, attempts can also
-    /// [wait in the process](crate::reference::operations#after-a-stall) before they are sent. That replaces the
+    /// [wait in the process](crate::guide::operations#after-a-stall) before they are sent. That replaces the
     /// longer wait, and lasts up to 0.9 s, or this timeout if it is longer.
     pub fn command_timeout(mut self, timeout: Duration) -> Self {
         self.settings.command_timeout = Some(timeout);
